@@ -22,12 +22,26 @@ from celery_strategies.admin.snapshot import JobState, Snapshot
 from celery_strategies.broker.models import Retention
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
+from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.lookup import Backlog
-from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
+from celery_strategies.broker.operations.workers import Worker
+from celery_strategies.broker.usage.ledger import RESOLUTIONS
+from celery_strategies.broker.usage.models import (
+    COUNTERS,
+    MAX_PERIOD,
+    Stats,
+    Usage,
+    UsageByTenant,
+    UsageCounters,
+    shorten_name,
+)
 from celery_strategies.checks import Finding
 from celery_strategies.simulation.strategy import simulate_strategy
 
 __all__ = [
+    "COUNTERS",
+    "MAX_PERIOD",
+    "RESOLUTIONS",
     "Actor",
     "AuditEntry",
     "Backlog",
@@ -44,15 +58,19 @@ __all__ = [
     "JobPage",
     "JobSelector",
     "JobState",
+    "Limit",
     "OperationResult",
     "Reason",
     "Retention",
     "Snapshot",
+    "Stats",
     "Target",
     "Usage",
     "UsageByTenant",
     "UsageCounters",
+    "Worker",
     "check_jobs",
     "run_checks",
+    "shorten_name",
     "simulate_strategy",
 ]

@@ -45,7 +45,7 @@ from celery_strategies.admin.models import (
 )
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.rollback import roll_back_queue, validate_rollback
-from celery_strategies.admin.snapshot import QUEUED_STATES, JobState, Snapshot, Worker
+from celery_strategies.admin.snapshot import QUEUED_STATES, JobState, Snapshot
 from celery_strategies.admin.targets import check_tenant, find_stores
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
@@ -58,7 +58,7 @@ from celery_strategies.broker.operations.diagnostics import probe_writes
 from celery_strategies.broker.operations.editing import Edit, StoredMessage
 from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.operations.lookup import Backlog, count_backlog
-from celery_strategies.broker.operations.workers import get_workers
+from celery_strategies.broker.operations.workers import Worker, get_workers
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.broker.usage.ledger import select_resolution
 from celery_strategies.broker.usage.models import UsageByTenant
@@ -184,13 +184,13 @@ class Client:
             The intervals, oldest first, including those without usage. None begins before the queue's first
             job, and the last ends now. The list is empty if the queue has had no job for a week.
         """
-        length_ms, now_ms = (
+        length_ms, now = (
             1000 * select_resolution(period).interval,
-            queries.get_time_ms(self.store),
+            queries.get_time(self.store),
         )
         parts = defaultdict[int, list[UsageByTenant]](list)
         for each in self.store.partitions.get_mapped(queue):
-            for interval in get_usage(each, queue, now_ms, period).intervals:
+            for interval in get_usage(each, queue, round(1000 * now), period).intervals:
                 parts[interval.start_ms // length_ms].append(interval)
         return [UsageByTenant.add_up(parts[number]) for number in sorted(parts)]
 
@@ -207,7 +207,7 @@ class Client:
             for store in get_stores():
                 try:
                     probe_writes(store)  # Without writes, a healthy worker would appear dead.
-                    workers = get_workers(store, queries.get_time_ms(store), name)
+                    workers = get_workers(store, queries.get_time(store), name)
                     if alive := [worker for worker in workers if worker.is_alive]:
                         return alive
                 except ConnectionLost as error:
@@ -278,7 +278,12 @@ class Client:
 
     @_connected
     def explain(
-        self, task_id: str, *, queue: str | None = None, timeout: float = math.inf
+        self,
+        task_id: str,
+        *,
+        queue: str | None = None,
+        timeout: float = math.inf,
+        snapshot: Snapshot | None = None,
     ) -> Explanation:
         """Tell an operator why a job is not running, or from the result backend how it has ended.
 
@@ -286,12 +291,13 @@ class Client:
             task_id: The id of the job.
             queue: Search only this queue, which is faster.
             timeout: Seconds after which to raise TimeoutError.
+            snapshot: A recent one, which saves taking another.
 
         Raises:
             JobNotFoundError: Neither the broker nor the result backend knows the id.
         """
         if job := self.get_job(task_id, timeout=timeout, **{"queue": queue} if queue else {}):
-            snapshot = self.get_snapshot()
+            snapshot = snapshot or self.get_snapshot()
             if job.queue not in snapshot.queues:
                 snapshot = collect_snapshot(self.app, self.store, thorough=True)
             return replace(explain_job(self.store, snapshot, job), job=job)
@@ -327,7 +333,7 @@ class Client:
             may_be_incomplete=search.may_have_missed_jobs(),
             examined=search.examined,
             unknown_age=len(search.unknown_age),
-            now_ms=search.now_ms,
+            now=search.now,
         )
 
     @_connected
@@ -372,10 +378,10 @@ class Client:
             StrategiesError: The selector excludes failed jobs.
         """
         operation = self._begin("retry", selector, {JobState.FAILED}, start_over=start_over or None)
-        now_ms = operation.search.now_ms
+        now = operation.search.now
 
         def retry(job: Job, message: StoredMessage) -> Edit | str:
-            if job.is_revoked or job.has_expired(now_ms):
+            if job.is_revoked or job.has_expired(now):
                 return "revoked" if job.is_revoked else "expired"
             if is_broadcast_queue(job.queue):
                 return "broadcast"
@@ -411,12 +417,12 @@ class Client:
             StrategiesError: The selector includes only running or failed jobs.
         """
         operation = self._begin("run now", selector, {JobState.SCHEDULED, *QUEUED_STATES})
-        now_ms = operation.search.now_ms
+        now = operation.search.now
 
         def run_now(job: Job, message: StoredMessage) -> Edit | str | None:
-            if (job.eta_ms or 0) <= now_ms:
+            if (job.eta or 0) <= now:
                 return "already due" if selector.ids else None
-            if job.is_revoked or job.has_expired(now_ms):
+            if job.is_revoked or job.has_expired(now):
                 return "revoked" if job.is_revoked else "expired"
             if "eta" not in (parse_envelope(message.raw).get("headers") or ()):
                 return "ETA in the body"
@@ -536,7 +542,7 @@ class Client:
             store.pause(target.pause_id, until_ms)
         self._audit("pause", **target._asdict(), seconds=seconds)
         return Change(
-            f"{target.describe()} is {format_pause(until_ms)}", check_tenant(stores, target)
+            f"{target.describe()} is {format_pause(until_ms / 1000)}", check_tenant(stores, target)
         )
 
     @_connected
@@ -547,12 +553,12 @@ class Client:
             **names: The target, as it was paused. A tenant that is paused in all queues cannot be resumed in one.
         """
         queue, tenant, _ = target = Target.parse(names)
-        stores, now_ms = find_stores(self.app, self.store, target), queries.get_time_ms(self.store)
+        stores, now = find_stores(self.app, self.store, target), queries.get_time(self.store)
         paused = set[str | None]()  # The queues in which the target is paused. None stands for all.
         for store in stores:
             queues = (None, *queries.get_queue_options(store)) if tenant else (queue,)
             ids = [target._replace(queue=each).pause_id for each in queues]
-            limits = get_limits(store, ids, now_ms).values()
+            limits = get_limits(store, ids, now).values()
             paused.update(limit.id.queue for limit in limits if limit.is_suspended)
         if queue and None in paused:
             raise StrategiesError(

@@ -15,14 +15,11 @@ from celery_strategies.admin.latency import add_latencies
 from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.snapshot import (
-    INDEFINITELY,
     Activity,
     JobCounts,
     JobState,
-    Limit,
     Partition,
     Queue,
-    RunningJob,
     Snapshot,
     StoppedSequence,
     Task,
@@ -40,9 +37,9 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
-from celery_strategies.broker.operations.limits import get_limits, get_overrides
+from celery_strategies.broker.operations.limits import Limit, get_limits, get_overrides
 from celery_strategies.broker.operations.queries import JobList, QueueRecord
-from celery_strategies.broker.operations.workers import Worker, count_slots, get_workers
+from celery_strategies.broker.operations.workers import RunningJob, Worker, count_slots, get_workers
 from celery_strategies.broker.usage.models import DEFAULT_PERIOD, Stats, UsageByTenant, shorten_name
 from celery_strategies.broker.usage.storage import get_usage
 from celery_strategies.cluster.nodes import CLUSTER_ERRORS, Cluster, get_slot
@@ -141,7 +138,7 @@ def _collect_partition(
     task_limits = collector.collect_task_limits()
     retention = queries.get_retention(store)
     return Snapshot(
-        now_ms=collector.now_ms,
+        now=collector.now,
         workers=collector.workers,
         queues={
             name: queue
@@ -218,8 +215,8 @@ def _build_tasks(
         name: Task(
             name,
             Activity.add_up(activities[name] or idle),
-            pauses[name].paused_until_ms if name in pauses else None,
-            pauses[name].backlog if name in pauses and pauses[name].paused_until_ms else 0,
+            pauses[name].paused_until if name in pauses else None,
+            pauses[name].backlog if name in pauses and pauses[name].paused_until else 0,
         )
         for name in sorted(names)
     }
@@ -270,10 +267,10 @@ class _Collector:
     def __init__(self, app: Celery, store: PartitionStore) -> None:
         self.app, self.store = app, store
         self.reader = MessageReader(store)
-        self.now_ms = queries.get_time_ms(store)
-        self.overrides = get_overrides(store, self.now_ms)
-        self.paused = {each.id for each in self.overrides.values() if each.paused_until_ms}
-        self.workers = sorted(get_workers(store, self.now_ms), key=lambda worker: worker.name)
+        self.now = queries.get_time(store)
+        self.overrides = get_overrides(store, self.now)
+        self.paused = {each.id for each in self.overrides.values() if each.paused_until}
+        self.workers = sorted(get_workers(store, self.now), key=lambda worker: worker.name)
         self.options = queries.get_queue_options(store)
         self.slots = count_slots(self.workers, self.options)
         self.overall: dict[str | None, Limit] = {}
@@ -294,7 +291,7 @@ class _Collector:
     ) -> Queue:
         """Read one queue. *stored_options* is None for a plain queue, which cannot have subqueues."""
         record = queries.get_queue(
-            self.store, name, get_own_priorities(self.app, self.store, name), self.now_ms
+            self.store, name, get_own_priorities(self.app, self.store, name), self.now
         )
         subqueues = queries.get_subqueues(self.store, name) if stored_options else []
         options = stored_options or QueueOptions()
@@ -306,7 +303,7 @@ class _Collector:
         stopping_jobs = sum(each.has_failed for each in stopped)
         self._add_limit_backlogs(name, record.kombu_lists + subqueues)
         [limit] = self._collect_limits([LimitId.for_queue(name)], options)
-        counters, intervals = get_usage(self.store, name, self.now_ms, usage_period)
+        counters, intervals = get_usage(self.store, name, round(1000 * self.now), usage_period)
         usage = UsageByTenant.add_up(intervals).keep_heaviest(MAX_USAGE_NAMES)
         tenants = self._collect_tenants(name, options, record, subqueues, usage)
 
@@ -354,7 +351,7 @@ class _Collector:
             usage=usage,
             usage_counters=counters,
         )
-        return add_latencies(self.reader, queue, record, self.now_ms)
+        return add_latencies(self.reader, queue, record, self.now)
 
     def _collect_stopped(self, queue: str, record: QueueRecord) -> list[StoppedSequence]:
         """Return the ordered sequences of a queue that have stopped at a failure."""
@@ -439,7 +436,7 @@ class _Collector:
         """
         if not (header := options.weight_header):
             return {}
-        jobs = sorted(self.jobs_by_queue[queue], key=lambda job: job.started_at_ms)
+        jobs = sorted(self.jobs_by_queue[queue], key=lambda job: job.started_at)
         tags = {job.tenant: job.delivery_tag for job in jobs if job.tenant not in known}
         messages = self.reader.read_reserved(list(tags.values()))
         summaries = [summarize_message(parse_envelope(message.raw)) for message in messages]
@@ -476,13 +473,13 @@ class _Collector:
             or options.tenant_default_limit
         ):
             return [self._complete(Limit(each)) for each in limit_ids]
-        limits = get_limits(self.store, limit_ids, self.now_ms, options)
+        limits = get_limits(self.store, limit_ids, self.now, options)
         return list(map(self._complete, limits.values()))
 
     def _complete(self, limit: Limit) -> Limit:
         """Return a limit with what follows from the workers and the queues."""
         if limit.id in self.stopped_limit_ids:
-            limit = replace(limit, available_at_ms=INDEFINITELY)
+            limit = replace(limit, available_at=math.inf)
         rule = LimitRule(limit.concurrency, percent=limit.percent)
         return replace(
             limit,

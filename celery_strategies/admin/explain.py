@@ -24,18 +24,12 @@ from celery_strategies.admin.formatting import (
 from celery_strategies.admin.jobs.custom_states import read_reports
 from celery_strategies.admin.messages import parse_time, summarize_message
 from celery_strategies.admin.models import Job
-from celery_strategies.admin.snapshot import (
-    JobState,
-    Partition,
-    Queue,
-    RunningJob,
-    Snapshot,
-    Worker,
-)
+from celery_strategies.admin.snapshot import JobState, Partition, Queue, Snapshot
 from celery_strategies.broker.constants import LOCK_TTL_MS
 from celery_strategies.broker.models import DeliveryTag, LimitId
 from celery_strategies.broker.operations.browse import QueuedMessage, ReservedMessage
 from celery_strategies.broker.operations.queries import JobList
+from celery_strategies.broker.operations.workers import RunningJob, Worker
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
 from celery_strategies.simulation.fair_share import is_passed_over
@@ -107,7 +101,7 @@ def explain_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanat
     partition = snapshot.partitions.get(job.partition or "")
     if partition and partition.snapshot:
         return _explain_in_partition(store.partitions.get(partition.name), partition, job)
-    description = _describe_job(store, snapshot, job) + _describe_progress(job, snapshot.now_ms)
+    description = _describe_job(store, snapshot, job) + _describe_progress(job, snapshot.now)
     description, message = description + _describe_key(job), job.stored
     if not isinstance(message, QueuedMessage):
         return Explanation(description, [])
@@ -150,14 +144,14 @@ def _describe_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> str:
         if job.is_revoked:
             description += ". It is revoked, and stops at its next checkpoint, if it has one"
         return description
-    if job.is_revoked or job.has_expired(max(snapshot.now_ms, job.eta_ms or 0)):
+    if job.is_revoked or job.has_expired(max(snapshot.now, job.eta or 0)):
         cause = "is revoked" if job.is_revoked else "has expired"
-        if not (job.is_revoked or job.has_expired(snapshot.now_ms)):
+        if not (job.is_revoked or job.has_expired(snapshot.now)):
             cause = "expires before it is due"
         return (
             f"{cause}, and will not run. It counts as {job.state.value} until a worker discards it"
         )
-    delay = ((job.eta_ms or 0) - snapshot.now_ms) / 1000
+    delay = (job.eta or 0) - snapshot.now
     if job.state is JobState.SCHEDULED:
         if delay < 0:
             return f"has been due for {format_duration(-delay)}, but no worker has promoted it yet"
@@ -167,11 +161,11 @@ def _describe_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> str:
     return f"is {job.state.value} (priority {job.priority}){due}"
 
 
-def _describe_progress(job: Job, now_ms: int) -> str:
+def _describe_progress(job: Job, now: float) -> str:
     """Return a sentence about a job's yield and its progress, or an empty string."""
     progress = "" if job.progress is None else format_progress(job.progress)
     if job.has_yielded:
-        age = f" {format_age(job.yielded_at_ms, now_ms)} ago" if job.yielded_at_ms else ""
+        age = f" {format_age(job.yielded_at, now)} ago" if job.yielded_at else ""
         future = "" if job.is_revoked else ", and resumes from its checkpoint"
         return f". It yielded its slot{age}{progress and f' at {progress}'}{future}"
     # The description of a failure ends with the exception's message.
@@ -202,7 +196,7 @@ def _describe_reservation(
             if acked_early
             else "Any live worker with -P strategies requeues the job"
         )
-    runtime = format_duration(snapshot.now_ms / 1000 - tag.fetched_at_us / 1_000_000)
+    runtime = format_duration(snapshot.now - tag.fetched_at_us / 1_000_000)
     return f"has been running on {worker.name if worker else tag.worker_id} for {runtime}"
 
 
@@ -242,8 +236,8 @@ class _Explainer:
         if everywhere := self.snapshot.tenant_pauses.get(self._get_tenant() or ""):
             limits[everywhere.id] = everywhere
         for limit in limits.values():
-            if limit.paused_until_ms:
-                yield f"{limit.name} is {format_pause(limit.paused_until_ms)}"
+            if limit.paused_until:
+                yield f"{limit.name} is {format_pause(limit.paused_until)}"
 
     def check_single_active_consumer(self) -> Iterator[str]:
         """Report the running job or the lock holder of a queue with a single active consumer."""
@@ -341,12 +335,12 @@ class _Explainer:
                 jobs = self._describe_jobs(limit.running_jobs)
                 owners = _describe_tenants(limit.running_jobs) if limit.id.scope == "queue" else ""
                 yield f"{limit.name} is at its concurrency limit of {format_concurrency(limit)}{owners}: {jobs}"
-            elif limit.backoff_until_ms:
-                delay = format_duration((limit.backoff_until_ms - self.snapshot.now_ms) / 1000)
+            elif limit.backoff_until:
+                delay = format_duration(limit.backoff_until - self.snapshot.now)
                 yield f"{limit.name} is suspended for {delay}, because a job has raised Backoff"
-            elif limit.available_at_ms > self.snapshot.now_ms:
-                delay = format_duration((limit.available_at_ms - self.snapshot.now_ms) / 1000)
-                costs = f", as jobs use its {format_rate(limit.interval_ms)} by their costs"
+            elif limit.available_at > self.snapshot.now:
+                delay = format_duration(limit.available_at - self.snapshot.now)
+                costs = f", as jobs use its {format_rate(limit.interval)} by their costs"
                 yield f"{limit.name} allows the next start in {delay}{'' if limit.total_cost is None else costs}"
         if self.job_list.blocked_by:
             yield "the jobs run in order, and an earlier one waits for a limit, for its retry or to resume"
@@ -400,7 +394,7 @@ class _Explainer:
             return False
         has_new = any(not job_list.blocked_by for job_list in queue.kombu_lists)
         has_jobs = has_new or self._get_eligible_subqueues(queue)
-        return bool(has_jobs and queue.limit.get_capacity(self.snapshot.now_ms))
+        return bool(has_jobs and queue.limit.get_capacity(self.snapshot.now))
 
     def _describe_jobs(self, jobs: Sequence[RunningJob]) -> str:
         """List the task, id, worker and runtime of the first few running jobs."""
@@ -410,7 +404,7 @@ class _Explainer:
             message = summarize_message(envelope or {})  # The job may have finished meanwhile.
             task = " ".join(filter(None, (message.task, message.task_id))) or "a job"
             worker = job.worker if job.worker_is_alive else f"{job.worker} (dead)"
-            runtime = format_age(job.started_at_ms, self.snapshot.now_ms)
+            runtime = format_age(job.started_at, self.snapshot.now)
             descriptions.append(f"{task} on {worker} for {runtime}")
         return _format_names(descriptions, len(jobs))
 

@@ -194,7 +194,7 @@ class MetricsCollector(Collector):
         for crowding in find_crowding(snapshot)[: self.max_series]:
             yield "tenant_crowding", (crowding.queue, _get_label(crowding.tenant)), 1
         for task in snapshot.tasks.values():
-            if task.paused_until_ms:
+            if task.paused_until:
                 yield "task_paused", (task.name,), 1
         limits, others = snapshot.get_active_limits(), slice(self.max_series, None)
         if limits[others]:
@@ -207,11 +207,11 @@ class MetricsCollector(Collector):
         for limit in limits[: self.max_series]:
             yield "limit_running_jobs", (limit.name,), len(limit.running_jobs)
             yield "limit_backlog", (limit.name,), limit.backlog
-            if limit.backoff_until_ms:
+            if limit.backoff_until:
                 yield (
                     "limit_backoff_seconds",
                     (limit.name,),
-                    (limit.backoff_until_ms - snapshot.now_ms) / 1000,
+                    limit.backoff_until - snapshot.now,
                 )
             if limit.total_cost is not None:
                 yield "limit_cost_total", (limit.name,), limit.total_cost
@@ -221,8 +221,8 @@ class MetricsCollector(Collector):
         for state in JobState:
             yield "jobs", (queue.name, state.value), queue.counts[state]
         yield "slots_wanted", (queue.name,), _count_wanted_slots(snapshot, queue)
-        oldest_ms = min((job.started_at_ms for job in queue.running_jobs), default=snapshot.now_ms)
-        yield "longest_run_seconds", (queue.name,), (snapshot.now_ms - oldest_ms) / 1000
+        oldest = min((job.started_at for job in queue.running_jobs), default=snapshot.now)
+        yield "longest_run_seconds", (queue.name,), snapshot.now - oldest
         yield "consumers", (queue.name,), len(queue.consumers)
         if queue.latency is not None and queue.latency.is_known:
             yield "latency_seconds", (queue.name,), queue.latency.seconds

@@ -8,8 +8,9 @@ from collections.abc import Mapping
 from datetime import datetime
 
 from celery_strategies.admin.models import CancelResult, OperationResult
-from celery_strategies.admin.snapshot import INDEFINITELY, Latency, Limit, get_percent
-from celery_strategies.broker.models import LimitId
+from celery_strategies.admin.snapshot import Latency, get_percent
+from celery_strategies.broker.models import INDEFINITELY, LimitId
+from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.utils import format_count as format_count
 from celery_strategies.utils import format_tenant as format_tenant
 
@@ -63,17 +64,16 @@ def format_progress(progress: float) -> str:
     return f"{get_percent(progress)} %"
 
 
-def format_rate(interval_ms: float) -> str | None:
-    """Format the time between two starts as a Celery rate, such as ``10/m``. Return None for 0."""
-    if not interval_ms:
+def format_rate(interval: float) -> str | None:
+    """Format the seconds between two starts as a Celery rate, such as ``10/m``. Return None for 0."""
+    if not interval:
         return None
-    for unit, unit_ms in (("s", 1000), ("m", 60_000), ("h", 3_600_000)):
+    for unit, seconds in SECONDS_PER_UNIT.items():
         # The first unit with a whole number is probably the one that the user wrote.
-        count = round(unit_ms / interval_ms, 6)
+        count = round(seconds / interval, 6)
         if count >= 1 and count.is_integer():
             return f"{count:.0f}/{unit}"
-    count = round(86_400_000 / interval_ms, 6)
-    return f"{count:.0f}/d" if count >= 1 and count.is_integer() else f"{1000 / interval_ms:g}/s"
+    return f"{1 / interval:g}/s"
 
 
 def format_percent(percent: float) -> str:
@@ -88,28 +88,28 @@ def format_concurrency(limit: Limit) -> str | None:
     return None if limit.concurrency is None else f"{limit.concurrency:,}"
 
 
-def format_pause(until_ms: int) -> str:
-    """Describe a pause that ends at a Unix time in milliseconds, in the local time zone."""
-    if until_ms >= INDEFINITELY:
+def format_pause(until: float) -> str:
+    """Describe a pause that ends at a Unix time, in the local time zone."""
+    if until >= INDEFINITELY / 1000:
         return "paused indefinitely"
-    return f"paused until {format_time(until_ms)}"
+    return f"paused until {format_time(until)}"
 
 
 def format_limit_notes(limit: Limit) -> str:
     """Describe a limit's source, pause, back-off and costs, if it has any."""
     notes = [
         limit.is_from_header and "set by its jobs",
-        limit.paused_until_ms and format_pause(limit.paused_until_ms),
-        limit.backoff_until_ms and f"backing off until {format_time(limit.backoff_until_ms)}",
+        limit.paused_until and format_pause(limit.paused_until),
+        limit.backoff_until and f"backing off until {format_time(limit.backoff_until)}",
         limit.total_cost is not None and f"weighted: {limit.total_cost:,.0f} units used so far",
     ]
     return "; ".join(note for note in notes if isinstance(note, str))
 
 
-def format_time(time_ms: float) -> str:
-    """Format a Unix time in milliseconds, in the local time zone."""
+def format_time(time: float) -> str:
+    """Format a Unix time, in the local time zone."""
     try:
-        return f"{datetime.fromtimestamp(time_ms / 1000).astimezone():%Y-%m-%d %H:%M:%S %Z}"
+        return f"{datetime.fromtimestamp(time).astimezone():%Y-%m-%d %H:%M:%S %Z}"
     except (OverflowError, OSError, ValueError):  # A message may claim any time.
         return UNKNOWN
 
@@ -146,9 +146,9 @@ def format_limit_name(limit_id: LimitId) -> str:
     return " in ".join(filter(None, (limit_id.name, limit_id.queue)))
 
 
-def format_age(time_ms: int | None, now_ms: int) -> str:
-    """Format the time that has passed since *time_ms*."""
-    return UNKNOWN if time_ms is None else format_duration((now_ms - time_ms) / 1000)
+def format_age(time: float | None, now: float) -> str:
+    """Format the time that has passed since *time*."""
+    return UNKNOWN if time is None else format_duration(now - time)
 
 
 def format_command(hint: str, app_option: str | None) -> str:

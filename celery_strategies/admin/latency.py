@@ -16,9 +16,9 @@ from celery_strategies.broker.operations.browse import (
 from celery_strategies.broker.operations.queries import JobList, QueueRecord
 
 
-def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now_ms: int) -> Queue:
+def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now: float) -> Queue:
     """Return a queue with its latency, those of its tenants, and the time for which it has been stalled."""
-    fingerprint, next_since_ms = record.next_job or (None, now_ms)
+    fingerprint, next_since = record.next_job or (None, now)
     stalled_seconds = 0.0
     ages: dict[JobList, Latency | None] = {}
     # These lists count for the queue. A tenant or task that exceeds its limit delays only itself, as intended.
@@ -29,25 +29,25 @@ def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now_
         # A job that has yielded is in a throttled subqueue only to keep its place in a limit or a group.
         is_held = job_list.waits_for and (job_list.is_blocked or not summary.has_yielded)
         age = (
-            _get_job_age(summary, now_ms)
+            _get_job_age(summary, now)
             if job_list.waits_for
-            else _get_age(reader, job_list, summary, now_ms)
+            else _get_age(reader, job_list, summary, now)
         )
-        has_room = not job_list.is_subqueue or queue.tenants[job_list.tenant].get_capacity(now_ms)
+        has_room = not job_list.is_subqueue or queue.tenants[job_list.tenant].get_capacity(now)
         if has_room and not is_held:
             ready.add(job_list)
             is_next = fingerprint and get_fingerprint(raw) == fingerprint
-            if is_next and queue.limit.get_capacity(now_ms):
-                stalled_seconds = max(0, now_ms - next_since_ms) / 1000
+            if is_next and queue.limit.get_capacity(now):
+                stalled_seconds = max(0, now - next_since)
                 age = age or Latency(stalled_seconds, is_lower_bound=True)
         ages[job_list] = age
     queue_ages = [ages[each] for each in ready]
-    if record.first_due_ms is not None and not queue.limit.paused_until_ms:
-        queue_ages.append(Latency(max(0, now_ms - record.first_due_ms) / 1000))
+    if record.first_due is not None and not queue.limit.paused_until:
+        queue_ages.append(Latency(max(0, now - record.first_due)))
     by_tenant = defaultdict[str | None, set[JobList]](set)
     for job_list in ages.keys() - queue.kombu_lists:
         by_tenant[job_list.tenant].add(job_list)
-    needs_slot = ready if queue.limit.available_at_ms <= now_ms else set()
+    needs_slot = ready if queue.limit.available_at <= now else set()
     tenants = {
         name: replace(
             tenant,
@@ -75,33 +75,33 @@ def get_oldest(latencies: Iterable[Latency | None]) -> Latency | None:
 def _is_measured(queue: Queue, job_list: JobList) -> bool:
     """Return whether neither a pause nor an earlier job holds back a list's first job."""
     is_task_paused = job_list.waits_for and job_list.waits_for.paused_task
-    if is_task_paused or job_list.blocked_by or queue.limit.paused_until_ms:
+    if is_task_paused or job_list.blocked_by or queue.limit.paused_until:
         return False
-    return not (job_list.is_subqueue and queue.tenants[job_list.tenant].limit.paused_until_ms)
+    return not (job_list.is_subqueue and queue.tenants[job_list.tenant].limit.paused_until)
 
 
 def _get_age(
-    reader: MessageReader, job_list: JobList, first: MessageSummary, now_ms: int
+    reader: MessageReader, job_list: JobList, first: MessageSummary, now: float
 ) -> Latency | None:
     """Return the age of a list's oldest job that is due, or None if its producer has not recorded the time.
 
     That is the first job, with two exceptions. No worker may have put a job with an ETA aside yet. And a job that has
     yielded is first although it has waited only since then, so it must not hide the older jobs behind it.
     """
-    if (first.eta_ms or 0) <= now_ms and not first.has_yielded:
-        return _get_job_age(first, now_ms)
+    if (first.eta or 0) <= now and not first.has_yielded:
+        return _get_job_age(first, now)
     batch = reader.read_front(job_list)
     ages: list[Latency | None] = []
     for raw in batch:
         summary = summarize_message(parse_envelope(raw))
-        if (summary.eta_ms or 0) <= now_ms:
-            ages.append(_get_job_age(summary, now_ms))
+        if (summary.eta or 0) <= now:
+            ages.append(_get_job_age(summary, now))
             if not summary.has_yielded:
                 return get_oldest(ages)
     return get_oldest(ages if len(batch) >= job_list.length else [*ages, None])
 
 
-def _get_job_age(summary: MessageSummary, now_ms: int) -> Latency | None:
+def _get_job_age(summary: MessageSummary, now: float) -> Latency | None:
     """Return for how long a job has been due, or None if that is unknown."""
-    since_ms = max(summary.sent_at_ms or 0, summary.eta_ms or 0, summary.due_at_ms or 0)
-    return Latency(max(0, now_ms - since_ms) / 1000) if since_ms else None
+    since = max(summary.sent_at or 0, summary.eta or 0, summary.due_at or 0)
+    return Latency(max(0, now - since)) if since else None

@@ -12,13 +12,13 @@ from celery_strategies.admin.latency import get_oldest
 from celery_strategies.admin.snapshot import (
     Activity,
     JobCounts,
-    Limit,
     Partition,
     Queue,
     Snapshot,
     Task,
     TenantState,
 )
+from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
 
 Key = TypeVar("Key", bound=Hashable)
@@ -113,7 +113,7 @@ def _merge_tenants(parts: list[TenantState]) -> TenantState:
 def _merge_limits(parts: list[Limit]) -> Limit:
     """Add up one limit. The rule is that of the first partition that has one, and a pause in any partition counts."""
     costs = [part.total_cost for part in parts if part.total_cost is not None]
-    first = next((part for part in parts if part.concurrency or part.interval_ms), parts[0])
+    first = next((part for part in parts if part.concurrency or part.interval), parts[0])
     # These rules apply in each partition separately.
     concurrencies = [
         part.concurrency or 0
@@ -123,8 +123,8 @@ def _merge_limits(parts: list[Limit]) -> Limit:
     return replace(
         first,
         concurrency=sum(concurrencies) or first.concurrency,
-        paused_until_ms=max(part.paused_until_ms or 0 for part in parts) or None,
-        backoff_until_ms=max(part.backoff_until_ms or 0 for part in parts) or None,
+        paused_until=max(part.paused_until or 0 for part in parts) or None,
+        backoff_until=max(part.backoff_until or 0 for part in parts) or None,
         total_cost=sum(costs) if costs else None,
         backlog=sum(part.backlog for part in parts),
         running_jobs=_concatenate(parts, "running_jobs"),
@@ -136,6 +136,6 @@ def _merge_tasks(parts: list[Task]) -> Task:
     return Task(
         parts[0].name,
         Activity.add_up(part.activity for part in parts),
-        max(part.paused_until_ms or 0 for part in parts) or None,
+        max(part.paused_until or 0 for part in parts) or None,
         sum(part.paused for part in parts),
     )

@@ -26,7 +26,7 @@ from celery_strategies.utils import is_number
 
 
 class MessageSummary(NamedTuple):
-    """The metadata of a task message. Times are Unix timestamps in milliseconds. None means absent or invalid."""
+    """The metadata of a task message. Times are Unix timestamps in seconds. None means absent or invalid."""
 
     task: str | None
     task_id: str | None
@@ -34,11 +34,11 @@ class MessageSummary(NamedTuple):
     arguments: str | None
     #: By Celery and by operators.
     retries: int
-    eta_ms: int | None
-    expires_ms: int | None
-    sent_at_ms: int | None
+    eta: float | None
+    expires: float | None
+    sent_at: float | None
     #: When the delay of a debounced call, or of a back-off, ends. Or when the job has last yielded.
-    due_at_ms: int | None
+    due_at: float | None
     headers: dict[str, Any]
     #: The exception for which a worker has published this retry.
     last_error: str | None
@@ -75,21 +75,15 @@ def summarize_message(envelope: Envelope) -> MessageSummary:
     # Task protocol 1 has the id only in the properties, and the task name only in the body.
     task_id = headers.get("id") or properties.get("correlation_id")
     arguments = [str(headers[name]) for name in ("argsrepr", "kwargsrepr") if headers.get(name)]
-    sent_at_ms = None
-    with suppress(KeyError, TypeError, ValueError, OverflowError):
-        sent_at_ms = int(1000 * float(properties.get(SENT_AT_PROPERTY) or headers[SENT_AT_HEADER]))
-    due_at_ms = None
-    with suppress(KeyError, TypeError, ValueError, OverflowError):
-        due_at_ms = int(1000 * float(properties[DUE_AT_PROPERTY]))
     return MessageSummary(
         task=str(headers["task"]) if headers.get("task") else None,
         task_id=str(task_id) if task_id else None,
         arguments=" ".join(arguments) or None,
         retries=_get_count(headers, "retries") + _get_count(properties, OPERATOR_RETRIES_PROPERTY),
-        eta_ms=parse_time(headers.get("eta")),
-        expires_ms=parse_time(headers.get("expires")),
-        sent_at_ms=sent_at_ms,
-        due_at_ms=due_at_ms,
+        eta=parse_time(headers.get("eta")),
+        expires=parse_time(headers.get("expires")),
+        sent_at=_parse_timestamp(properties.get(SENT_AT_PROPERTY) or headers.get(SENT_AT_HEADER)),
+        due_at=_parse_timestamp(properties.get(DUE_AT_PROPERTY)),
         headers=headers,
         last_error=str(error) if (error := properties.get(LAST_ERROR_PROPERTY)) else None,
         checkpoint=Checkpoint.from_envelope({"properties": properties}),
@@ -101,12 +95,19 @@ def _get_count(fields: dict[str, Any], name: str) -> int:
     return value if isinstance(value := fields.get(name), int) else 0
 
 
-def parse_time(value: Any) -> int | None:
-    """Convert an ISO 8601 header to a Unix time in milliseconds. Return None if it is absent or invalid."""
+def _parse_timestamp(value: Any) -> float | None:
+    """Return a Unix time with the precision of the scripts' clock, or None if it is absent or invalid."""
+    with suppress(TypeError, ValueError, OverflowError):
+        return int(1000 * float(value)) / 1000
+    return None
+
+
+def parse_time(value: Any) -> float | None:
+    """Convert an ISO 8601 header to a Unix time. Return None if it is absent or invalid."""
     if value:
         with suppress(AttributeError, TypeError, ValueError, OverflowError):
             moment: Any = maybe_iso8601(value)
-            return int(1000 * maybe_make_aware(moment).timestamp())
+            return _parse_timestamp(maybe_make_aware(moment).timestamp())
     return None
 
 

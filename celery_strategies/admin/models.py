@@ -1,6 +1,6 @@
 """The values of the jobs API: a job, the selector, and the results. This module does no I/O.
 
-Times are Unix timestamps in milliseconds. None means unknown or not applicable.
+Times are Unix timestamps in seconds. None means unknown or not applicable.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ class JobFailure:
         error: The name of the exception's class, such as `ValueError`, `TimeLimitExceeded` or `WorkerLostError`.
         reason: The exception's message, or why no worker could run the job.
         traceback: None if no task code raised the exception.
-        failed_at_ms: By the Redis clock.
+        failed_at: By the Redis clock.
         has_run: False if the job never started. Such a job is dropped only if Redis is nearly full.
     """
 
     error: str
     reason: str
     traceback: str | None
-    failed_at_ms: int
+    failed_at: float
     has_run: bool
 
 
@@ -56,11 +56,11 @@ class Job:
         priority: Of the list that holds or held the message. 0 is the highest.
         arguments: As Celery logs them. A producer can redact them with `argsrepr` and `kwargsrepr`.
         attempts: How often the job has started, going by the retries of Celery and of operators.
-        sent_at_ms: When the job was published. Only producers that load this package record that.
-        eta_ms: Before this time, the job does not start.
-        expires_ms: After this time, a worker discards the job.
+        sent_at: When the job was published. Only producers that load this package record that.
+        eta: Before this time, the job does not start.
+        expires: After this time, a worker discards the job.
         worker: The name of the worker that runs the job, or on which it has failed.
-        started_at_ms: When a running job was fetched. After a yield, that is when it has resumed.
+        started_at: When a running job was fetched. After a yield, that is when it has resumed.
         failure: Set for a failed job.
         is_revoked: Whether the job's id is revoked, so that it will be discarded, or stopped at its next checkpoint.
         unique: `"start"`, `"end"` or `"debounce"` while the job holds a unique key, else None.
@@ -70,7 +70,7 @@ class Job:
             `-P strategies` record it.
         progress: From 0 to 1, as the job has last passed it to `checkpoint()`, or else to Celery's `update_state()`.
         has_yielded: Whether the job has given up its slot at a checkpoint, and waits to resume.
-        yielded_at_ms: When it has done so.
+        yielded_at: When it has done so.
         checkpoint_bytes: The size of the state that the job has saved with `checkpoint()`. The state is never decoded.
         custom_state: The name that the job has passed to `update_state()`, such as `"PROGRESS"`, unless it is one of
             Celery's own. It is read from the result backend, for a job that is running or has yielded.
@@ -86,15 +86,15 @@ class Job:
     priority: int | None
     arguments: str | None
     attempts: int
-    sent_at_ms: int | None
-    eta_ms: int | None
-    expires_ms: int | None
+    sent_at: float | None
+    eta: float | None
+    expires: float | None
     #: The message and its place in Redis. Not part of the public API.
     stored: QueuedMessage | ScheduledMessage | ReservedMessage | FailedMessage = field(
         repr=False, compare=False
     )
     worker: str | None = None
-    started_at_ms: int | None = None
+    started_at: float | None = None
     failure: JobFailure | None = None
     is_revoked: bool = False
     unique: UniqueMode | None = None
@@ -103,27 +103,27 @@ class Job:
     last_error: str | None = None
     progress: float | None = None
     has_yielded: bool = False
-    yielded_at_ms: int | None = None
+    yielded_at: float | None = None
     checkpoint_bytes: int | None = None
     custom_state: str | None = None
     is_custom_state_unknown: bool = False
 
     @property
-    def since_ms(self) -> int | None:
+    def since(self) -> float | None:
         """When the job's age began: at its failure, else its start or its yield, else its publication."""
         if self.failure:
-            return self.failure.failed_at_ms
-        return self.started_at_ms or self.yielded_at_ms or self.sent_at_ms
+            return self.failure.failed_at
+        return self.started_at or self.yielded_at or self.sent_at
 
-    def has_expired(self, now_ms: int) -> bool:
+    def has_expired(self, now: float) -> bool:
         """Return whether a worker would discard the job as expired. It does not once the job runs or has yielded.
 
         Args:
-            now_ms: The current time.
+            now: The current time.
         """
-        if self.started_at_ms or self.has_yielded:
+        if self.started_at or self.has_yielded:
             return False
-        return self.expires_ms is not None and self.expires_ms < now_ms
+        return self.expires is not None and self.expires < now
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -204,12 +204,12 @@ class JobSelector:
             states &= {JobState.RUNNING, JobState.FAILED}
         return states
 
-    def matches(self, job: Job, now_ms: int) -> bool | None:
+    def matches(self, job: Job, now: float) -> bool | None:
         """Return whether a job is selected, or None if that depends on its age, which is unknown.
 
         Args:
             job: The job.
-            now_ms: The current time.
+            now: The current time.
         """
         failure = job.failure
         if not (
@@ -226,9 +226,9 @@ class JobSelector:
             return False
         if self.older_than is None and self.newer_than is None:
             return True
-        if job.since_ms is None:
+        if job.since is None:
             return None
-        age = max(0, now_ms - job.since_ms) / 1000
+        age = max(0, now - job.since)
         return (self.older_than or 0) <= age and (self.newer_than is None or age < self.newer_than)
 
 
@@ -256,7 +256,7 @@ class JobPage:
             missing from the page.
         examined: The number of jobs that the search has looked at.
         unknown_age: The number of jobs that were left out only because their age is unknown.
-        now_ms: When the search began, by the Redis clock.
+        now: When the search began, by the Redis clock.
     """
 
     jobs: list[Job]
@@ -265,7 +265,7 @@ class JobPage:
     may_be_incomplete: bool
     examined: int
     unknown_age: int
-    now_ms: int
+    now: float
 
     @property
     def unknown_custom_states(self) -> int:

@@ -8,7 +8,7 @@ from itertools import islice
 
 import click
 
-from celery_strategies.admin import Client, JobState, Snapshot, check_jobs
+from celery_strategies.admin import COUNTERS, Client, JobState, Snapshot, Stats, check_jobs
 from celery_strategies.admin.formatting import (
     UNKNOWN,
     format_age,
@@ -25,8 +25,7 @@ from celery_strategies.admin.formatting import (
     format_throughput,
     format_time,
 )
-from celery_strategies.admin.snapshot import Activity, Partition, Queue, Stats, Task
-from celery_strategies.broker.usage.models import COUNTERS
+from celery_strategies.admin.snapshot import Activity, Partition, Queue, Task
 from celery_strategies.cli.options import (
     json_option,
     max_rows_option,
@@ -76,7 +75,7 @@ def _print_status_json(snapshot: Snapshot) -> None:
             "consumers": [worker.name for worker in queue.consumers],
             "standby": [worker.name for worker in queue.standby],
             "lock_holder": queue.lock_holder,
-            "paused_until_ms": queue.limit.paused_until_ms,
+            "paused_until": queue.limit.paused_until,
             "paused_tenants": _get_paused_tenants(queue),
             "latency": queue.latency,
             "starving_behind": snapshot.get_starving_behind(queue),
@@ -87,7 +86,7 @@ def _print_status_json(snapshot: Snapshot) -> None:
         for queue in snapshot.queues.values()
     }
     all_tasks = {task.name: _serialize_task(task) for task in snapshot.tasks.values()}
-    pauses = {name: limit.paused_until_ms for name, limit in snapshot.tenant_pauses.items()}
+    pauses = {name: limit.paused_until for name, limit in snapshot.tenant_pauses.items()}
     status = {
         "queues": queues,
         "tasks": all_tasks,
@@ -151,17 +150,17 @@ def _print_queues(snapshot: Snapshot) -> None:
 def _print_active_tasks(snapshot: Snapshot) -> None:
     """Print the tasks that are paused or have recently run, if there are any."""
     active = [
-        task for task in snapshot.tasks.values() if task.paused_until_ms or task.activity.throughput
+        task for task in snapshot.tasks.values() if task.paused_until or task.activity.throughput
     ]
     if active:
-        max_rows = MAX_STATUS_TASKS + sum(bool(task.paused_until_ms) for task in active)
+        max_rows = MAX_STATUS_TASKS + sum(bool(task.paused_until) for task in active)
         _print_tasks(active, max_rows, "`celery strategies tasks` lists them")
         click.echo()
 
 
 def _get_paused_tenants(queue: Queue) -> list[str]:
     """Return the names of a queue's paused tenants."""
-    return [name for name, tenant in queue.tenants.items() if name and tenant.limit.paused_until_ms]
+    return [name for name, tenant in queue.tenants.items() if name and tenant.limit.paused_until]
 
 
 def _print_workers(snapshot: Snapshot) -> None:
@@ -171,7 +170,7 @@ def _print_workers(snapshot: Snapshot) -> None:
         return
     rows: list[tuple[Cell, ...]] = []
     for worker in snapshot.workers:
-        age = format_age(worker.last_heartbeat_ms, snapshot.now_ms)
+        age = format_age(worker.last_heartbeat, snapshot.now)
         heartbeat = f"{age} ago" if worker.is_alive else f"{age} ago: dead"
         slots = f"{len(worker.running_jobs)} of {worker.slots} busy"
         row = (worker.name, heartbeat, slots, worker.pool, worker.strategy, ",".join(worker.queues))
@@ -206,7 +205,7 @@ def limits(client: Client, max_rows: int, as_json: bool) -> None:
             (
                 limit.name,
                 format_concurrency(limit),
-                format_rate(limit.interval_ms),
+                format_rate(limit.interval),
                 len(limit.running_jobs),
                 limit.backlog,
                 format_limit_notes(limit),
@@ -233,7 +232,7 @@ def tasks(client: Client, max_rows: int, as_json: bool) -> None:
 
 def _serialize_task(task: Task) -> dict[str, object]:
     """Return a task as JSON data."""
-    pause = {"paused": task.paused, "paused_until_ms": task.paused_until_ms}
+    pause = {"paused": task.paused, "paused_until": task.paused_until}
     return {**_serialize_activity(task.activity), **pause, "only_retries": task.only_retries}
 
 
@@ -253,11 +252,11 @@ def _print_tasks(all_tasks: list[Task], max_rows: int, more_hint: str | None = N
     """Print the table of tasks: paused ones first, then the busiest."""
     rows = []
     for task in sorted(
-        all_tasks, key=lambda task: (not task.paused_until_ms, -(task.activity.throughput or 0))
+        all_tasks, key=lambda task: (not task.paused_until, -(task.activity.throughput or 0))
     ):
         recent, note = task.activity.recent or Stats(), None
-        if task.paused_until_ms:
-            note = f"{format_pause(task.paused_until_ms)}, {format_count(task.paused)} set aside"
+        if task.paused_until:
+            note = f"{format_pause(task.paused_until)}, {format_count(task.paused)} set aside"
         elif recent.yielded:
             note = format_count(recent.yielded, "yield")
         rows.append(
@@ -287,7 +286,7 @@ def audit_log(client: Client, max_rows: int, as_json: bool) -> None:
         return
     rows = [
         (
-            format_time(each.time_ms),
+            format_time(each.time),
             each.user or UNKNOWN,
             each.interface,
             each.action,

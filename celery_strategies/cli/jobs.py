@@ -106,7 +106,7 @@ def list_jobs(client: Client, max_rows: int, as_json: bool, **conditions: Any) -
         return
     if page.jobs:
         headers = ("id", "task", "queue", "tenant", "state", "age", "")
-        print_table(headers, [_format_row(job, page.now_ms) for job in page.jobs])
+        print_table(headers, [_format_row(job, page.now) for job in page.jobs])
     else:
         click.echo("No job matches.")
     if page.has_more:
@@ -123,21 +123,21 @@ def list_jobs(client: Client, max_rows: int, as_json: bool, **conditions: Any) -
         )
 
 
-def _format_row(job: Job, now_ms: int) -> tuple[str | None, ...]:
+def _format_row(job: Job, now: float) -> tuple[str | None, ...]:
     """Return a job's cells for the list."""
-    age = format_age(job.since_ms, now_ms)
+    age = format_age(job.since, now)
     note = None
     if job.failure:
         note = truncate_line(f"{job.failure.error}: {job.failure.reason}")
     elif job.state is JobState.RUNNING:
         note = f"on {job.worker or 'a stock worker'}"
         note += "; revoked: stops at its next checkpoint" if job.is_revoked else ""
-    elif job.is_revoked or job.has_expired(now_ms):
+    elif job.is_revoked or job.has_expired(now):
         note = f"{'revoked' if job.is_revoked else 'expired'}: will not run"
     elif job.has_yielded:
         note = "yielded"
-    elif job.eta_ms and job.eta_ms > now_ms:
-        note = f"due in {format_duration((job.eta_ms - now_ms) / 1000)}"
+    elif job.eta and job.eta > now:
+        note = f"due in {format_duration(job.eta - now)}"
     if job.last_error and job.state is not JobState.RUNNING and not job.has_yielded:
         cause = f"attempt {job.attempts} raised {job.last_error}"
         note = f"{note}; {cause}" if note else cause
@@ -185,12 +185,12 @@ def _print_job(job: Job, explanation: Explanation) -> None:
         "checkpoint": job.checkpoint_bytes and format_count(job.checkpoint_bytes, "byte"),
         "last error": job.last_error,
         "worker": job.worker,
-        "published": job.sent_at_ms and format_time(job.sent_at_ms),
-        "eta": job.eta_ms and format_time(job.eta_ms),
-        "expires": job.expires_ms and format_time(job.expires_ms),
-        "started": job.started_at_ms and format_time(job.started_at_ms),
-        "yielded": job.yielded_at_ms and format_time(job.yielded_at_ms),
-        "failed": job.failure and format_time(job.failure.failed_at_ms),
+        "published": job.sent_at and format_time(job.sent_at),
+        "eta": job.eta and format_time(job.eta),
+        "expires": job.expires and format_time(job.expires),
+        "started": job.started_at and format_time(job.started_at),
+        "yielded": job.yielded_at and format_time(job.yielded_at),
+        "failed": job.failure and format_time(job.failure.failed_at),
     }
     click.echo()
     for name, value in details.items():
@@ -220,7 +220,7 @@ def errors(client: Client, max_rows: int, as_json: bool, **conditions: Any) -> N
                 group.count,
                 group.error,
                 group.task or UNKNOWN,
-                format_time(failure.failed_at_ms),
+                format_time(failure.failed_at),
                 truncate_line(failure.reason),
             )
             for group in groups

@@ -6,7 +6,7 @@ from dataclasses import fields
 
 import click
 
-from celery_strategies.admin import Client, Usage, UsageByTenant
+from celery_strategies.admin import MAX_PERIOD, Client, Usage, UsageByTenant
 from celery_strategies.admin.checks.crowding import find_crowding
 from celery_strategies.admin.formatting import (
     OTHERS,
@@ -22,7 +22,6 @@ from celery_strategies.admin.formatting import (
     format_time,
 )
 from celery_strategies.admin.snapshot import Queue, TenantState
-from celery_strategies.broker.usage.models import MAX_PERIOD
 from celery_strategies.cli.options import (
     Duration,
     format_example,
@@ -106,7 +105,7 @@ def _print_usage(queue: str, whole: UsageByTenant, max_rows: int) -> None:
     """Print the table of a queue's usage, heaviest tenant first. The rows that do not fit are summed."""
     click.echo()
     print_line(
-        f"Usage of {queue} since {format_time(whole.start_ms)} ({format_duration(whole.seconds)})"
+        f"Usage of {queue} since {format_time(whole.start)} ({format_duration(whole.seconds)})"
     )
     shown = whole.keep_heaviest(max_rows or len(whole.tenants))
     parts = [(format_tenant(name), usage) for name, usage in shown.tenants.items()]
@@ -145,7 +144,7 @@ def _print_jobs(queue: Queue, max_rows: int) -> None:
             format_latency(tenant.latency),
             f"{tenant.weight:g}",
             format_concurrency(tenant.limit),
-            format_pause(tenant.limit.paused_until_ms) if tenant.limit.paused_until_ms else None,
+            format_pause(tenant.limit.paused_until) if tenant.limit.paused_until else None,
         )
         for tenant in queue.tenants.values()
     ]

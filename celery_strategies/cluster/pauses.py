@@ -10,7 +10,7 @@ from kombu import Connection
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.operations.limits import get_overrides
-from celery_strategies.broker.operations.queries import get_time_ms
+from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION, get_partition
 from celery_strategies.cluster.stores import PartitionStore, open_partitions
 
@@ -39,16 +39,16 @@ def _copy(source: PartitionStore, target: PartitionStore) -> None:
     pauses = _read(source)
     missing = pauses.keys() - _read(target).keys()
     for limit in missing:
-        target.pause(limit, pauses[limit])
+        target.pause(limit, round(1000 * pauses[limit]))
     # A resume goes from the default partition to the others. It may have passed the target just before the copy.
     for limit in missing - _read(source).keys():
         target.resume(limit)
 
 
-def _read(store: PartitionStore) -> dict[LimitId, int]:
-    """Return the end of each pause that applies in all queues, as a Unix time in milliseconds."""
+def _read(store: PartitionStore) -> dict[LimitId, float]:
+    """Return the end of each pause that applies in all queues, as a Unix time."""
     return {
-        limit: record.paused_until_ms
-        for limit, record in get_overrides(store, get_time_ms(store)).items()
-        if record.paused_until_ms and (limit.paused_task or limit.scope == "overall")
+        limit: record.paused_until
+        for limit, record in get_overrides(store, get_time(store)).items()
+        if record.paused_until and (limit.paused_task or limit.scope == "overall")
     }

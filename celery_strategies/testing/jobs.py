@@ -63,7 +63,7 @@ def read_job(raw: bytes, queue: str, channel: Any, settings: Settings) -> JobRec
         envelope["headers"] = {**(envelope["headers"] or {}), **body}
         body = body["args"], body["kwargs"]
     summary = summarize_message(envelope)
-    eta_ms = max(summary.eta_ms or 0, summary.due_at_ms or 0)
+    eta = max(summary.eta or 0, summary.due_at or 0)
     return JobRecord(
         task=summary.task or "",
         args=tuple(body[0]),
@@ -71,7 +71,7 @@ def read_job(raw: bytes, queue: str, channel: Any, settings: Settings) -> JobRec
         tenant=summary.get_tenant(settings.tenant_header),
         queue=queue,
         priority=envelope["properties"].get("priority") or 0,
-        eta=datetime.fromtimestamp(eta_ms / 1000, timezone.utc) if eta_ms else None,
+        eta=datetime.fromtimestamp(eta, timezone.utc) if eta else None,
         retries=summary.retries,
         id=summary.task_id or "",
     )

@@ -11,9 +11,9 @@ from typing import Literal, NamedTuple
 
 from flask import g, request
 
-from celery_strategies.admin import Snapshot, Usage, UsageByTenant
+from celery_strategies.admin import RESOLUTIONS, Snapshot, Stats, Usage, UsageByTenant, shorten_name
 from celery_strategies.admin.formatting import format_runtime, format_throughput
-from celery_strategies.admin.snapshot import RESOLUTIONS, Activity, Stats, shorten_name
+from celery_strategies.admin.snapshot import Activity
 from celery_strategies.web.context import Dashboard, get_dashboard
 
 PERIODS = dict(zip(("10 min", "2 h", "24 h"), RESOLUTIONS, strict=True))
@@ -47,7 +47,7 @@ class Charts:
     def __init__(
         self, snapshot: Snapshot, queue: str | None = None, default: str = "10 min"
     ) -> None:
-        now, start, end = snapshot.now_ms // 1000, _parse_time("from"), _parse_time("to")
+        now, start, end = int(snapshot.now), _parse_time("from"), _parse_time("to")
         #: A key of ``PERIODS``, or None for a range with its own start.
         self.period = None
         if start is None:

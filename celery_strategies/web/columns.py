@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from operator import attrgetter, methodcaller
 
-from celery_strategies.admin import FailureGroup, JobState
-from celery_strategies.admin.snapshot import Latency, Limit, Queue, Task, TenantState, Worker
+from celery_strategies.admin import FailureGroup, JobState, Limit, Worker
+from celery_strategies.admin.snapshot import Latency, Queue, Task, TenantState
 from celery_strategies.web.tables import Column
 from celery_strategies.web.tenants import TenantRow
 
@@ -115,13 +115,13 @@ WORKER_COLUMNS: list[Column[Worker]] = [
     Column("pool", lambda worker: worker.pool, is_text=True),
     Column("strategy", lambda worker: worker.strategy, is_text=True),
     Column("busy slots", lambda worker: len(worker.running_jobs)),
-    Column("heartbeat", lambda worker: -worker.last_heartbeat_ms),
+    Column("heartbeat", lambda worker: -worker.last_heartbeat),
 ]
 LIMIT_COLUMNS: list[Column[Limit]] = [
     Column("limit", lambda limit: limit.name, is_text=True),
     Column("scope", lambda limit: limit.id.scope, is_text=True),
     Column("concurrency", lambda limit: limit.concurrency),
-    Column("rate", lambda limit: 1 / limit.interval_ms if limit.interval_ms else None),
+    Column("rate", lambda limit: 1 / limit.interval if limit.interval else None),
     Column("running", lambda limit: len(limit.running_jobs)),
     Column("backlog", lambda limit: limit.backlog),
 ]
@@ -129,5 +129,5 @@ FAILURE_COLUMNS: list[Column[FailureGroup]] = [
     Column("error", lambda group: group.error, is_text=True),
     Column("task", lambda group: group.task, is_text=True),
     Column("jobs", lambda group: group.count),
-    Column("latest", lambda group: group.latest.since_ms),
+    Column("latest", lambda group: group.latest.since),
 ]

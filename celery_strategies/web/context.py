@@ -66,7 +66,7 @@ def get_snapshot() -> Snapshot:
     g.warning = None
     if cache.error or cache.is_stale:
         cause = cache.error or "Reading from Redis is slow."
-        g.warning = f"{cause} The figures are from {format_time(snapshot.now_ms)}."
+        g.warning = f"{cause} The figures are from {format_time(snapshot.now)}."
     elif names := [name for name, each in snapshot.partitions.items() if each.snapshot is None]:
         g.warning = f"The figures lack these partitions, which are unreachable: {', '.join(names)}."
     return snapshot

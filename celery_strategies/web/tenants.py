@@ -6,9 +6,9 @@ from collections import defaultdict
 from dataclasses import dataclass
 from heapq import nlargest
 
-from celery_strategies.admin import Snapshot, Usage
+from celery_strategies.admin import Snapshot, Usage, shorten_name
 from celery_strategies.admin.latency import get_oldest
-from celery_strategies.admin.snapshot import Latency, TenantState, shorten_name
+from celery_strategies.admin.snapshot import Latency, TenantState
 from celery_strategies.web.charts import Charts
 
 #: The overview lists this many tenants: those of its chart, and others for their waits.

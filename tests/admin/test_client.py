@@ -98,6 +98,9 @@ def test_a_large_database_is_scanned_only_by_commands_that_ask_about_everything(
     assert "typo" in command("jobs list")
     monkeypatch.delattr(queries, "scan_keys")
     assert "routed" in client.get_snapshot().queues
+    send("b", task_id="b")
+    assert client.explain("b").job
+    assert client.cancel(JobSelector(ids=["b"])).changed
 
 
 def test_a_job_is_explained_while_redis_is_full(redis, send, command):
@@ -194,3 +197,19 @@ def test_remote_control_takes_the_same_targets(client, send, make_worker, target
     worker.drain()
     assert client.get_job("a").state == "paused"
     assert client.resume(**target).description.endswith("resumed")
+
+
+def test_times_are_in_seconds(clock, client, send, fake_worker):
+    send("a", task_id="a", expires=60)
+    fake_worker().fetch()
+    client.pause(queue="jobs", seconds=60)
+    job, snapshot = client.get_job("a"), client.get_snapshot()
+    times = [
+        job.started_at,
+        job.expires - 60,
+        snapshot.now,
+        snapshot.workers[0].last_heartbeat,
+        snapshot.queues["jobs"].limit.paused_until - 60,
+        next(client.iter_audit_log()).time,
+    ]
+    assert times == pytest.approx([time.time()] * len(times), abs=600)

@@ -15,8 +15,14 @@ from celery_strategies.admin import Client
 from celery_strategies.admin.checks.crowding import check_crowding, find_crowding
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.merge import merge_partitions
-from celery_strategies.admin.snapshot import INDEFINITELY, Partition
-from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, TaskLimit
+from celery_strategies.admin.snapshot import Partition
+from celery_strategies.broker.models import (
+    INDEFINITELY,
+    LimitId,
+    QueueOptions,
+    QueueSpec,
+    TaskLimit,
+)
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.usage.encoding import encode_report
 from celery_strategies.broker.usage.models import Usage, UsageByTenant
@@ -211,7 +217,7 @@ def test_only_the_wait_since_a_rate_has_allowed_a_start_counts(fleet, app, store
     fleet.enqueue("bolt", 5)
     assert fleet.find(after=61) == []
     # The first start has counted as 0.1 s late, which a rate tolerates, so the next was allowed after 59.9 s.
-    assert fleet.find(after=4)[0].waiters[0].seconds == 5.1
+    assert fleet.find(after=4)[0].waiters[0].seconds == pytest.approx(5.1)
 
 
 @pytest.mark.parametrize("has_used_its_limit", [True, False])

@@ -11,8 +11,13 @@ import pytest
 from celery_strategies.admin import Client
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.explain import explain_job
-from celery_strategies.admin.snapshot import INDEFINITELY
-from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, TaskLimit
+from celery_strategies.broker.models import (
+    INDEFINITELY,
+    LimitId,
+    QueueOptions,
+    QueueSpec,
+    TaskLimit,
+)
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES

@@ -91,7 +91,7 @@ def test_latency_includes_the_wait_for_the_limit_of_the_queue(
         publish_old(minutes, "acme")
     assert fake_worker().fetch()
     queue = get_queue()
-    assert not queue.limit.get_capacity(int(1000 * time.time()))
+    assert not queue.limit.get_capacity(time.time())
     assert get_minutes(queue.latency) == get_samples(app)["latency_seconds", "jobs"] // MINUTE == 40
     assert not header or get_minutes(queue.tenants["acme"].latency) == 40
 

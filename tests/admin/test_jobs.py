@@ -222,7 +222,7 @@ def test_a_job_that_is_run_now_goes_before_the_backlog(jobs, store, publish, fak
     publish("backlog")
     publish("unfetched", countdown=600)
     assert jobs.run_now(JobSelector()).changed == 2
-    assert {job.eta_ms for job in jobs.list_jobs().jobs} == {None}
+    assert {job.eta for job in jobs.list_jobs().jobs} == {None}
     assert drain(web1) == "unfetched scheduled backlog"
 
 

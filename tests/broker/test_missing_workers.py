@@ -86,9 +86,9 @@ def test_a_death_that_the_worker_itself_has_seen_is_reported_at_once(fleet, tag)
 
 def test_a_missing_worker_is_listed_as_dead_with_its_job_and_its_last_heartbeat(fleet, tag):
     now_ms = tag.fetched_at_us // 1000 + 1000 * LEASE
-    [worker] = get_workers(fleet.store, now_ms, "away")
+    [worker] = get_workers(fleet.store, now_ms / 1000, "away")
     assert not worker.is_alive
-    assert now_ms - worker.last_heartbeat_ms == 1000 * LEASE
+    assert now_ms - round(1000 * worker.last_heartbeat) == 1000 * LEASE
     assert [each.tag for each in worker.reservations] == [tag]
 
 

@@ -39,7 +39,7 @@ def get_rule(fleet) -> LimitRule:
     """Return the tenant's rule as commands report it."""
     options = queries.get_queue_options(fleet.store)["jobs"]
     limit = get_limits(fleet.store, [ACME], 0, options)[ACME]
-    return LimitRule(limit.concurrency, limit.interval_ms, limit.burst, limit.percent)
+    return LimitRule(limit.concurrency, 1000 * limit.interval, limit.burst, limit.percent)
 
 
 @pytest.mark.parametrize(

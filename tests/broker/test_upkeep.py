@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from celery_strategies.broker.models import JobStage, QueueSpec, TaskLimit, WorkerInfo
-from celery_strategies.broker.operations.queries import get_time_ms
+from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
@@ -91,7 +91,10 @@ def test_the_interval_and_the_lease_are_as_set_unless_a_lock_depends_on_the_inte
     reply = fleet.declare(info, FAIR)
     assert (reply.interval, reply.competitors) == (3, 299)
     [record] = get_workers(fleet.store, 0, "worker")
-    assert fleet.client.zscore("strategies:workers", "worker") - record.last_heartbeat_ms == 12_000
+    assert (
+        fleet.client.zscore("strategies:workers", "worker") - round(1000 * record.last_heartbeat)
+        == 12_000
+    )
 
     reply = fleet.declare(replace(info, queues=("jobs", "ledger")), FAIR, SINGLE)
     assert (reply.interval, reply.competitors) == (0.5, 299)
@@ -164,7 +167,9 @@ def test_an_outage_between_two_rare_heartbeats_ends_no_lease(fleet: Fleet):
         return list(fleet.heartbeat("rare", stale_after=600, heartbeat_interval=10).stale_workers)
 
     def expire_lease(age_ms: int) -> None:
-        fleet.client.zadd("strategies:workers", {"frequent": get_time_ms(fleet.store) - age_ms})
+        fleet.client.zadd(
+            "strategies:workers", {"frequent": round(1000 * get_time(fleet.store)) - age_ms}
+        )
 
     find_stale()
     fleet.client.hdel(KEYS.worker("rare"), "joined_at")  # It has been running for long.

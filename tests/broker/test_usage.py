@@ -57,7 +57,9 @@ class Ledger:
         assert not self.store.connection.execute("LLEN", self.store.keys.usage("jobs")[1])
 
     def read(self, period=300):
-        return storage.get_usage(self.store, "jobs", queries.get_time_ms(self.store), period)
+        return storage.get_usage(
+            self.store, "jobs", round(1000 * queries.get_time(self.store)), period
+        )
 
 
 @pytest.fixture

@@ -166,7 +166,7 @@ def _record_final_state(workload: Workload) -> None:
         letter = job.stored
         assert isinstance(letter, FailedMessage)
         kind: EventKind = "failed" if letter.error else "dead_letter"
-        journal.record(kind, letter.order[0] / 1000, job=job.id, text=letter.error or letter.reason)
+        journal.record(kind, job.since or 0, job=job.id, text=letter.error or letter.reason)
     for queue in _take_snapshot(cluster).queues.values():
         for tenant, usage in (queue.usage_counters.tenants or {None: Usage()}).items():
             figures = {"tenant": tenant, "starts": usage.starts, "slot_seconds": usage.slot_seconds}

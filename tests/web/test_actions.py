@@ -27,8 +27,8 @@ def test_a_tenant_is_paused_for_a_while_and_resumed(client, app, store, send_for
     assert "is paused until" in client.post(f"control?action=pause&{ACME}", duration="10m")
     snapshot = collect_snapshot(app, store)
     tenants = snapshot.queues["jobs"].tenants
-    assert 500_000 < tenants["acme"].limit.paused_until_ms - snapshot.now_ms <= 600_000
-    assert tenants["bolt"].limit.paused_until_ms is None
+    assert 500 < tenants["acme"].limit.paused_until - snapshot.now <= 600
+    assert tenants["bolt"].limit.paused_until is None
     resume = find_action(client, "", "Resume")
     assert client.post(resume) == "tenant acme in jobs resumed"
     assert client.post(resume) == "tenant acme in jobs was not paused"

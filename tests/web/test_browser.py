@@ -5,8 +5,7 @@ from __future__ import annotations
 from urllib.parse import quote
 
 from celery_strategies.admin import Client
-from celery_strategies.admin.snapshot import INDEFINITELY
-from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.models import INDEFINITELY, QueueSpec
 from celery_strategies.broker.models.ids import Target
 from tests.support.waiting import wait_until
 

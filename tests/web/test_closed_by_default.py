@@ -43,7 +43,7 @@ def test_every_route_rejects_a_remote_peer_with_forged_headers(
                 path, method=method, headers=headers, query_string=PAUSE, environ_base=REMOTE_PEER
             ) as response:
                 assert response.status_code == status, (method, path)
-    assert collect_snapshot(app, store).get_queue("jobs").limit.paused_until_ms is None
+    assert collect_snapshot(app, store).get_queue("jobs").limit.paused_until is None
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,7 @@ import pytest
 from celery_strategies import unique
 from celery_strategies.admin import Client, check_jobs, simulate_strategy
 from celery_strategies.admin.collect import collect_snapshot
-from celery_strategies.admin.snapshot import INDEFINITELY
-from celery_strategies.broker.models import LimitId, TaskLimit
+from celery_strategies.broker.models import INDEFINITELY, LimitId, TaskLimit
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.usage.encoding import encode_stats_entry
 from celery_strategies.settings import LimitRule

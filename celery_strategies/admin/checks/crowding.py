@@ -23,8 +23,10 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from celery_strategies.admin.formatting import format_count, format_duration, format_rate
-from celery_strategies.admin.snapshot import Limit, Queue, RunningJob, Snapshot, TenantState
+from celery_strategies.admin.snapshot import Queue, Snapshot, TenantState
 from celery_strategies.broker.models import LimitId
+from celery_strategies.broker.operations.limits import Limit
+from celery_strategies.broker.operations.workers import RunningJob
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.errors import truncate_line
 from celery_strategies.settings import ALL_TENANTS
@@ -165,7 +167,7 @@ def _check_quotas(snapshot: Snapshot) -> Iterator[Finding]:
         tenants = [*{**held, **by_tenant}]
         name = max(tenants, key=lambda each: (held[each], by_tenant.get(each, 0)))
         # A fast rate allows a start every few milliseconds, however long its backlog is.
-        is_used_up = not limit.get_capacity(snapshot.now_ms - 1000) and not limit.backoff_until_ms
+        is_used_up = not limit.get_capacity(snapshot.now - 1) and not limit.backoff_until
         # A limit with a key may be the tenant's own.
         is_shared = len(tenants) > 1 or not limit.name.endswith("]")
         if name and is_used_up and is_shared and longest >= MIN_LIMIT_WAIT_SECONDS:
@@ -216,8 +218,8 @@ def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Crowding | None:
     jobs = _get_contended_jobs(snapshot, queue)
     if not jobs:
         return None
-    ages = sorted((snapshot.now_ms - job.started_at_ms) / 1000 for job in jobs)
-    waiters = list(_find_waiters(queue, snapshot.now_ms, ages))
+    ages = sorted(snapshot.now - job.started_at for job in jobs)
+    waiters = list(_find_waiters(queue, snapshot.now, ages))
     held = Counter(_Party.of(job.tenant, job.queue) for job in jobs)
     owners = [(job.tenant, job.queue) for job in jobs] + [each[:2] for each in waiters]
     weights = {_Party.of(*owner): _get_weight(snapshot, *owner) for owner in owners}
@@ -268,10 +270,10 @@ def _get_contended_jobs(snapshot: Snapshot, queue: Queue) -> list[RunningJob]:
     ]
 
 
-def _find_waiters(queue: Queue, now_ms: int, ages: list[float]) -> Iterator[Waiter]:
+def _find_waiters(queue: Queue, now: float, ages: list[float]) -> Iterator[Waiter]:
     """Yield who has a job that lacks only a slot. *ages* are those of the jobs in the slots, youngest first."""
     # Until its rate allowed a start, a job was not waiting for a slot.
-    since_rate = (now_ms - queue.limit.available_at_ms) / 1000
+    since_rate = now - queue.limit.available_at
     if not queue.has_tenants:
         if queue.latency and queue.latency.seconds:
             yield Waiter(None, queue.name, min(queue.latency.seconds, since_rate))
@@ -280,7 +282,7 @@ def _find_waiters(queue: Queue, now_ms: int, ages: list[float]) -> Iterator[Wait
         if tenant.slot_wait and (seconds := tenant.slot_wait.seconds):
             if _may_have_filled_its_limit(tenant, min(seconds, queue.usage.seconds)):
                 seconds = min(seconds, _get_time_below_limit(tenant, ages))
-            since_own_rate = (now_ms - max(each.available_at_ms for each in tenant.limits)) / 1000
+            since_own_rate = now - max(each.available_at for each in tenant.limits)
             yield Waiter(name, queue.name, min(seconds, since_rate, since_own_rate))
 
 
@@ -312,7 +314,7 @@ def _is_lasting(snapshot: Snapshot, contended: Queue, jobs: list[RunningJob], sl
     Short jobs are often split three to one by chance. They count only if they hold most of the slots while the
     contended queue stands still.
     """
-    longest = (snapshot.now_ms - min(job.started_at_ms for job in jobs)) / 1000
+    longest = snapshot.now - min(job.started_at for job in jobs)
     is_blocking = 2 * len(jobs) > slots and contended.stalled_seconds >= MIN_WAIT_SECONDS
     return longest >= MIN_WAIT_SECONDS or is_blocking
 
@@ -331,6 +333,6 @@ def _suggest_limit(queues: list[Queue], current: Limit) -> dict[str, str] | None
     )
     options = {"to": f"{percent}%" if percent else str(target)}
     # The command replaces the tenant's whole rule, so it must repeat the rate.
-    if rate := format_rate(current.interval_ms):
+    if rate := format_rate(current.interval):
         options.update(rate=rate, burst=str(current.burst))
     return options

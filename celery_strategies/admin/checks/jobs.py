@@ -35,7 +35,7 @@ def check_queues(snapshot: Snapshot) -> Iterator[Finding]:
             yield Finding("starvation", message, STARVATION_REMEDY.format(queue=queue.name))
         yield from _check_stopped(queue)
         is_late = queue.latency and queue.latency.seconds >= HIGH_LATENCY
-        if is_late and not queue.limit.get_capacity(snapshot.now_ms):
+        if is_late and not queue.limit.get_capacity(snapshot.now):
             message = f"{queue.name} is at its limit, and a job has waited {format_latency(queue.latency)}"
             hint = "add slots or raise the percentage" if queue.limit.percent else "raise the limit"
             yield Finding.warning("quota", message, hint)
@@ -57,7 +57,7 @@ def check_workers(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the workers whose lease has expired."""
     for worker in snapshot.workers:
         if not worker.is_alive:
-            age = format_age(worker.last_heartbeat_ms, snapshot.now_ms)
+            age = format_age(worker.last_heartbeat, snapshot.now)
             jobs = format_count(len(worker.running_jobs))
             message = f"{worker.name} has sent no heartbeat for {age}, and holds {jobs}"
             yield Finding.warning("dead worker", message, "any live worker recovers its jobs")
@@ -82,7 +82,7 @@ def check_failures(snapshot: Snapshot) -> Iterator[Finding]:
             )
             hint = f"celery strategies jobs list --task {task.name}"
             yield Finding.warning("retries", message, hint, task=task.name)
-    if suspended := [each.name for each in snapshot.task_limits.values() if each.backoff_until_ms]:
+    if suspended := [each.name for each in snapshot.task_limits.values() if each.backoff_until]:
         message = f"{suspended[0]} is suspended because a job has raised Backoff"
         if suspended[1:]:
             message += f", as is true of {format_count(len(suspended) - 1, 'more limit')}"
@@ -92,7 +92,7 @@ def check_failures(snapshot: Snapshot) -> Iterator[Finding]:
 @register("jobs")
 def check_pauses(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the pauses: those of queues and tasks first, since there may be thousands of paused tenants."""
-    limits = [limit for limit in snapshot.get_active_limits() if limit.paused_until_ms]
+    limits = [limit for limit in snapshot.get_active_limits() if limit.paused_until]
     limits.sort(key=lambda limit: limit.id.scope in ("tenant", "overall"))
     for limit in limits[:MAX_PAUSES]:
         _, queue, tenant = limit.id
@@ -103,7 +103,7 @@ def check_pauses(snapshot: Snapshot) -> Iterator[Finding]:
         if task := limit.id.paused_task:
             name, target = limit.name, {"task": task}
         options = [word for key, value in target.items() if value for word in (f"--{key}", value)]
-        message = f"{name} is {format_pause(limit.paused_until_ms or 0)}"
+        message = f"{name} is {format_pause(limit.paused_until or 0)}"
         hint = f"celery strategies resume {shlex.join(options)}"
         yield Finding.warning("paused", message, hint, **target)
     if len(limits) > MAX_PAUSES:

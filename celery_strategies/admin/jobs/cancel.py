@@ -53,7 +53,8 @@ class Cancellation:
         """Find the jobs, and cancel or only count them."""
         jobs, self._on_progress = self._select(self._find()), on_progress
         if not dry_run:
-            import_task_names(self._app)  # For their backends and signal receivers.
+            if any(str(job.task) not in self._app.tasks for job in jobs):
+                import_task_names(self._app)  # For their backends and signal receivers.
             return self.apply(jobs)
         running = [job for job in jobs if job.state is JobState.RUNNING]
         obstacles = {job.id: self._get_obstacle(job) for job in running if self._terminate}
@@ -109,8 +110,8 @@ class Cancellation:
         """Make the revokes of running jobs outlast those of removed ones. Return the ids that Redis has not kept."""
         task_ids, parts = [job.id for job in running], self._search.parts
         # A slot may have fetched a job only to schedule it.
-        delay_ms = max((job.eta_ms or 0 for job in running), default=0) - self._search.now_ms
-        self._store_revokes(task_ids, REVOKE_RETENTION[0] + max(0, int(delay_ms / 1000)))
+        delay = max((job.eta or 0 for job in running), default=0) - self._search.now
+        self._store_revokes(task_ids, REVOKE_RETENTION[0] + max(0, int(delay)))
         kept = (queries.find_revoked(part.store, task_ids) for part in parts)
         return set(task_ids) - set.intersection(*kept)
 

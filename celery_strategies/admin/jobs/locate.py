@@ -28,7 +28,9 @@ def locate_jobs(
     while (elapsed := time.monotonic() - start) < timeout:
         if not missing:
             return found
-        search = Search(app, store, selector.replace(ids=missing), timeout - elapsed)
+        search = Search(
+            app, store, selector.replace(ids=missing), timeout - elapsed, thorough=False
+        )
         seconds = min(timeout - elapsed, WATCH_SECONDS + 2 * elapsed)
         watchers = [MoveWatcher(part.store, missing, seconds) for part in search.parts]
         for job in _iter_jobs(search, start + timeout):

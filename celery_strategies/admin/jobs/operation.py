@@ -65,7 +65,10 @@ class Operation:
             changeable = states if name == "cancel" else states - {JobState.RUNNING}
             names = ", ".join(state.value for state in JobState if state in changeable)
             raise StrategiesError(f"{name} applies only to jobs that are {names}")
-        self.search = Search(app, store, selector.replace(states=selected_states))
+        thorough = not (name == "cancel" and selector.ids)  # That scans only if it misses a job.
+        self.search = Search(
+            app, store, selector.replace(states=selected_states), thorough=thorough
+        )
         self.app, self.store, self._actor = app, store, actor
         self._action = f"{name} jobs"
         self._details = {**describe_selector(selector), **details}

@@ -71,13 +71,20 @@ class Search:
         store: The broker connection.
         selector: The jobs to find.
         timeout: Seconds after which the iterators raise TimeoutError.
+        thorough: Scan even a large database for the queues that only producers know, unless there is a timeout.
 
     Raises:
         StrategiesError: The selector's queue is unknown.
     """
 
     def __init__(
-        self, app: Celery, store: PartitionStore, selector: JobSelector, timeout: float = math.inf
+        self,
+        app: Celery,
+        store: PartitionStore,
+        selector: JobSelector,
+        timeout: float = math.inf,
+        *,
+        thorough: bool = True,
     ) -> None:
         self.selector = selector
         deadline = time.monotonic() + timeout
@@ -89,12 +96,12 @@ class Search:
                 # The jobs of one queue can be handled while a partition of other queues is down.
                 if not self.parts or selector.queue is None or each.is_mapped(selector.queue):
                     raise
-        self.now_ms = self.parts[0].now_ms
+        self.now = self.parts[0].now
         if selector.queue is not None:
             require_queue(app, store, selector.queue)
             names = {selector.queue}
         else:
-            names = find_declared_queues(app, store, thorough=timeout == math.inf)
+            names = find_declared_queues(app, store, thorough=thorough and timeout == math.inf)
             for part in self.parts:
                 names.update(part.options, *(worker.queues for worker in part.workers))
         for part in self.parts:
@@ -134,14 +141,14 @@ class Search:
                 if JobState.FAILED in part.states
                 for queue in part.queues
             ),
-            key=lambda job: job.since_ms or 0,
+            key=lambda job: job.since or 0,
             reverse=True,
         )
 
     def iter_running(self) -> Iterator[Job]:
         """Yield the selected running jobs, oldest first. Those of stock workers are found only by their ids."""
         jobs = [job for part in self.parts for job in part.find_running()]
-        return iter(sorted(jobs, key=lambda job: job.started_at_ms or math.inf))
+        return iter(sorted(jobs, key=lambda job: job.started_at or math.inf))
 
 
 class StoreSearch:
@@ -153,11 +160,11 @@ class StoreSearch:
         self._deadline = deadline
         self.app, self.store, self.selector = app, store, selector
         self.states = selector.get_states()
-        self.now_ms = queries.get_time_ms(store)
+        self.now = queries.get_time(store)
         self.options = queries.get_queue_options(store)
-        self.workers = get_workers(store, self.now_ms)
+        self.workers = get_workers(store, self.now)
         self.paused = {
-            each.id for each in get_overrides(store, self.now_ms).values() if each.paused_until_ms
+            each.id for each in get_overrides(store, self.now).values() if each.paused_until
         }
         self._running = {
             job.delivery_tag: job for each in self.workers for job in each.running_jobs
@@ -283,7 +290,7 @@ class StoreSearch:
         jobs = []
         for message in self._filter_by_text(messages):
             job = self._build_job(queue, message)
-            if is_selected := self.selector.matches(job, self.now_ms):
+            if is_selected := self.selector.matches(job, self.now):
                 jobs.append(job)
             elif is_selected is None:
                 self.unknown_age.add(get_fingerprint(message.raw))
@@ -308,7 +315,7 @@ class StoreSearch:
             job,
             unique=trailer.mode,
             merged_calls=record.calls,
-            eta_ms=record.due_at_ms or job.eta_ms,
+            eta=record.due_at or job.eta,
         )
 
     def _filter_by_text(self, messages: Iterable[Message]) -> Iterable[Message]:
@@ -342,12 +349,12 @@ class StoreSearch:
     def _build_job(self, queue: str, message: Message) -> Job:
         """Describe a stored message."""
         summary = summarize_message(parse_envelope(message.raw))
-        fields: dict[str, Any] = {"attempts": summary.retries, "eta_ms": summary.eta_ms}
+        fields: dict[str, Any] = {"attempts": summary.retries, "eta": summary.eta}
         match message:
             case QueuedMessage(job_list=job_list):
                 fields.update(state=self._get_state(queue, job_list), priority=job_list.priority)
-            case ScheduledMessage(priority=priority, due_at_ms=due_at_ms):
-                fields.update(state=JobState.SCHEDULED, priority=priority, eta_ms=int(due_at_ms))
+            case ScheduledMessage(priority=priority, due_at=due_at):
+                fields.update(state=JobState.SCHEDULED, priority=priority, eta=due_at)
             case ReservedMessage():
                 # A stock worker also reserves jobs that it has not started.
                 attempts = summary.retries + (message.tag is not None)
@@ -368,8 +375,8 @@ class StoreSearch:
             queue=queue,
             tenant=summary.get_tenant(self.get_tenant_header(queue)),
             arguments=summary.arguments,
-            sent_at_ms=summary.sent_at_ms,
-            expires_ms=summary.expires_ms,
+            sent_at=summary.sent_at,
+            expires=summary.expires,
             last_error=None if isinstance(message, FailedMessage) else summary.last_error,
             stored=message,
             partition=self.store.partition,
@@ -382,7 +389,7 @@ class StoreSearch:
         if tag := message.tag:
             names = (each.name for each in self.workers if each.id == tag.worker_id)
             fields.update(
-                worker=next(names, tag.worker_id), started_at_ms=tag.fetched_at_us // 1000
+                worker=next(names, tag.worker_id), started_at=tag.fetched_at_us // 1000 / 1000
             )
             if job := self._running.get(tag):
                 fields.update(priority=job.priority)
@@ -400,19 +407,15 @@ def _describe_checkpoint(summary: MessageSummary, state: JobState) -> dict[str, 
     }
     # A job that has just resumed still has the message of its yield.
     if checkpoint.has_yielded and state not in (JobState.RUNNING, JobState.FAILED):
-        fields.update(
-            has_yielded=True, yielded_at_ms=summary.due_at_ms, attempts=summary.retries + 1
-        )
+        fields.update(has_yielded=True, yielded_at=summary.due_at, attempts=summary.retries + 1)
     return fields
 
 
 def _describe_failure(message: FailedMessage) -> JobFailure:
     """Return the failure of a dead letter."""
     error = message.error or ERRORS_BY_CAUSE.get(message.cause, StrategiesError.__name__)
-    failed_at_ms, _ = message.order
-    return JobFailure(
-        error, message.reason, message.traceback or None, failed_at_ms, message.started
-    )
+    failed_at = int(message.entry_id.partition("-")[0]) / 1000
+    return JobFailure(error, message.reason, message.traceback or None, failed_at, message.started)
 
 
 def _get_fragments(selector: JobSelector) -> list[bytes]:

@@ -45,7 +45,7 @@ class AuditEntry:
     """One change.
 
     Attributes:
-        time_ms: Unix time, by the Redis clock.
+        time: Unix time, by the Redis clock.
         user: As in [`Actor`][celery_strategies.admin.Actor].
         interface: As in [`Actor`][celery_strategies.admin.Actor].
         action: Such as `pause` or `delete jobs`.
@@ -54,7 +54,7 @@ class AuditEntry:
             `interrupted` marks one that an error or Ctrl-C has ended.
     """
 
-    time_ms: int
+    time: float
     user: str | None
     interface: Interface
     action: str
@@ -82,7 +82,7 @@ def add_entry(
 def iter_audit_log(store: Store) -> Iterator[AuditEntry]:
     """Yield the entries, newest first."""
     streams = [_iter_stream(store, stream) for stream in STREAMS]
-    yield from heapq.merge(*streams, key=lambda entry: entry.time_ms, reverse=True)
+    yield from heapq.merge(*streams, key=lambda entry: entry.time, reverse=True)
 
 
 def _iter_stream(store: Store, stream: str) -> Iterator[AuditEntry]:
@@ -90,7 +90,7 @@ def _iter_stream(store: Store, stream: str) -> Iterator[AuditEntry]:
     key, start, replaced = store.keys.audit_log(stream), b"+", set()
     while entries := store.connection.execute("XREVRANGE", key, start, "-", "COUNT", PAGE_SIZE):
         for entry_id, (_, encoded) in entries:
-            entry = AuditEntry(int(entry_id.partition(b"-")[0]), **json.loads(encoded))
+            entry = AuditEntry(int(entry_id.partition(b"-")[0]) / 1000, **json.loads(encoded))
             replaced.add(entry.details.pop("replaces", None))
             if entry_id.decode() not in replaced:
                 yield entry

@@ -37,7 +37,7 @@ class ScheduledMessage(NamedTuple):
 
     raw: bytes
     priority: int
-    due_at_ms: float
+    due_at: float
     member: bytes
 
 
@@ -68,12 +68,6 @@ class FailedMessage(NamedTuple):
     started: bool
     #: Whether the message has lost its arguments, because of ``keep_failed=False``.
     is_redacted: bool = False
-
-    @property
-    def order(self) -> tuple[int, int]:
-        """The Unix time of the failure in milliseconds, and a counter within that millisecond."""
-        time_ms, _, number = self.entry_id.partition("-")
-        return int(time_ms), int(number)
 
 
 def parse_envelope(raw: bytes) -> Envelope:
@@ -183,7 +177,7 @@ class MessageReader:
             cursor, flat = self._execute("ZSCAN", key, cursor, *match, "COUNT", self._batch_size)
             self._adapt(flat[::2] or [b""])
             yield [
-                ScheduledMessage(raw, priority, float(score), member)
+                ScheduledMessage(raw, priority, float(score) // 1 / 1000, member)
                 for member, score in _pairs(flat)
                 for priority, raw in [parse_scheduled_entry(member)]
             ]
@@ -202,7 +196,7 @@ class MessageReader:
             self._adapt(members)
             entries = zip(map(parse_scheduled_entry, members), flat[1::2], members, strict=True)
             yield [
-                ScheduledMessage(raw, priority, float(score), member)
+                ScheduledMessage(raw, priority, float(score) // 1 / 1000, member)
                 for (priority, raw), score, member in entries
             ]
             for candidates in (members[-1:], members):

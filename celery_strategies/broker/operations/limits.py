@@ -1,6 +1,6 @@
 """Read-only queries for the rules, rates and pauses of limits.
 
-Times are Unix timestamps in milliseconds, by the Redis clock. The queries are not atomic.
+Times are Unix timestamps in seconds, by the Redis clock. The queries are not atomic.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from celery_strategies.broker.operations.workers import RunningJob
 from celery_strategies.broker.store import Store
 from celery_strategies.settings import LimitRule
 
-#: How far back the unused part of a rate counts as demand for more slots.
-UNUSED_RATE_WINDOW_MS = 10_000
+#: For how many seconds the unused part of a rate counts as demand for more slots.
+UNUSED_RATE_WINDOW = 10
 #: The fields of a limit's hash that operators see.
 LIMIT_FIELDS = (
     *LimitRule._fields,
@@ -36,16 +36,16 @@ class Limit:
     #: The maximum number of running jobs, or None for unlimited. For a percent limit, its current value.
     concurrency: int | None = None
     #: The time between two starts, or 0 if there is no rate.
-    interval_ms: float = 0
+    interval: float = 0
     #: How many jobs the rate lets start at once.
     burst: int = 1
     #: When the rate and a back-off allow the next start.
-    available_at_ms: float = 0
-    paused_until_ms: int | None = None
+    available_at: float = 0
+    paused_until: float | None = None
     #: Whether an operator has set the concurrency or the rate.
     is_overridden: bool = False
     #: Until when a job's ``Backoff`` has suspended the limit.
-    backoff_until_ms: int | None = None
+    backoff_until: float | None = None
     #: The sum of the costs of the started jobs, if each job has its own cost.
     total_cost: float | None = None
     #: The queued jobs that the limit applies to. Throttled jobs count only for their task limit.
@@ -59,12 +59,12 @@ class Limit:
     @property
     def is_active(self) -> bool:
         """Whether the limit has a concurrency, a rate or a pause."""
-        return bool(self.concurrency or self.interval_ms or self.paused_until_ms)
+        return bool(self.concurrency or self.interval or self.paused_until)
 
     @property
     def is_suspended(self) -> bool:
         """Whether the limit is paused or backing off."""
-        return bool(self.paused_until_ms or self.backoff_until_ms)
+        return bool(self.paused_until or self.backoff_until)
 
     @property
     def room(self) -> float:
@@ -76,38 +76,38 @@ class Limit:
         """Whether as many jobs are running as the concurrency allows."""
         return self.room <= 0
 
-    def get_capacity(self, now_ms: int) -> float:
+    def get_capacity(self, now: float) -> float:
         """Return how many more jobs may start now. The result is infinite if nothing restricts them."""
-        if max(self.available_at_ms, self.paused_until_ms or 0) > now_ms:
+        if max(self.available_at, self.paused_until or 0) > now:
             return 0
         capacity = max(0, self.room)
-        return min(capacity, self.burst) if self.interval_ms else capacity
+        return min(capacity, self.burst) if self.interval else capacity
 
-    def get_scaling_capacity(self, now_ms: int) -> float:
+    def get_scaling_capacity(self, now: float) -> float:
         """Return how many additional slots could be kept busy under this limit.
 
         Unlike :meth:`get_capacity`, this ignores the jobs of dead workers, which a new worker would recover, and
         includes the starts that the rate has recently allowed but no slot has used. It also ignores a percentage,
         which allows more jobs with every slot that is added.
         """
-        unused_ms = min(now_ms - self.available_at_ms, UNUSED_RATE_WINDOW_MS)
-        unused_starts = int(unused_ms / self.interval_ms) if self.interval_ms else 0
+        unused = min(now - self.available_at, UNUSED_RATE_WINDOW)
+        unused_starts = int(unused / self.interval) if self.interval else 0
         live_jobs = [job for job in self.running_jobs if job.worker_is_alive]
         relaxed = replace(self, running_jobs=live_jobs, burst=max(self.burst, unused_starts))
         if self.percent is not None:
             relaxed = replace(relaxed, concurrency=None)
-        return relaxed.get_capacity(now_ms)
+        return relaxed.get_capacity(now)
 
 
-def get_overrides(store: Store, now_ms: int) -> dict[LimitId, Limit]:
+def get_overrides(store: Store, now: float) -> dict[LimitId, Limit]:
     """Return the limits that an operator has overridden or paused. Configured rules are not applied."""
     members = store.scan_items("ZSCAN", store.keys.overrides)
-    limits = get_limits(store, [LimitId.parse(member.decode()) for member, _ in members], now_ms)
-    return {each.id: each for each in limits.values() if each.is_overridden or each.paused_until_ms}
+    limits = get_limits(store, [LimitId.parse(member.decode()) for member, _ in members], now)
+    return {each.id: each for each in limits.values() if each.is_overridden or each.paused_until}
 
 
 def get_limits(
-    store: Store, limit_ids: Sequence[LimitId], now_ms: int, options: QueueOptions | None = None
+    store: Store, limit_ids: Sequence[LimitId], now: float, options: QueueOptions | None = None
 ) -> dict[LimitId, Limit]:
     """Return the state of limits, as ``get_state`` in ``lua/limits/_limits.lua`` computes it.
 
@@ -116,7 +116,7 @@ def get_limits(
     Args:
         store: The broker connection.
         limit_ids: Task limits, or the limits of one queue and its tenants.
-        now_ms: Pauses and back-offs that have ended by then are left out.
+        now: Pauses and back-offs that have ended by then are left out.
         options: That queue's options, which supply the rules that are not overridden.
     """
     hashes = execute_batched(
@@ -131,7 +131,7 @@ def get_limits(
         if entry
     }
     return {
-        limit_id: _parse_limit(limit_id, values, now_ms, options, plans)
+        limit_id: _parse_limit(limit_id, values, now, options, plans)
         for limit_id, values in zip(limit_ids, hashes, strict=True)
     }
 
@@ -139,7 +139,7 @@ def get_limits(
 def _parse_limit(
     limit_id: LimitId,
     values: Sequence[bytes | None],
-    now_ms: int,
+    now: float,
     options: QueueOptions | None,
     plans: Mapping[str, LimitRule],
 ) -> Limit:
@@ -158,23 +158,23 @@ def _parse_limit(
     if options and options.ordered and limit_id.scope == "tenant" and limit_id.name:
         concurrency, percent = 1 if concurrency is None else min(concurrency, 1), None
     # Celery's rate_limit is per worker.
-    interval_ms = (interval_ms or 0) / (state.get("workers") or 1)
-    rate_allows_at = state.get("next_start", 0) - interval_ms * ((burst or 1) - 1)
-    pause, backoff = (int(state.get(name, 0)) for name in ("paused_until", "backoff_until"))
+    interval = (interval_ms or 0) / 1000 / (state.get("workers") or 1)
+    rate_allows_at = state.get("next_start", 0) / 1000 - interval * ((burst or 1) - 1)
+    pause, backoff = (state.get(name, 0) / 1000 for name in ("paused_until", "backoff_until"))
     if limit_id.scope in (
         "retry",
         "resume",
     ):  # A delay is stored as a pause, but nobody can resume it.
-        return Limit(limit_id, available_at_ms=pause)
+        return Limit(limit_id, available_at=pause)
     return Limit(
         limit_id,
         concurrency=None if concurrency is None else int(concurrency),
         percent=percent,
-        interval_ms=interval_ms,
+        interval=interval,
         burst=int(burst or 1),
-        available_at_ms=max(rate_allows_at, backoff or -math.inf),
-        paused_until_ms=pause if pause > now_ms else None,
-        backoff_until_ms=backoff if backoff > now_ms else None,
+        available_at=max(rate_allows_at, backoff or -math.inf),
+        paused_until=pause if pause > now else None,
+        backoff_until=backoff if backoff > now else None,
         is_overridden=bool(state.get("override")),
         total_cost=state.get("total_cost"),
         is_from_header=is_from_header,

@@ -1,6 +1,6 @@
 """Read-only queries for the state of queues.
 
-Times are Unix timestamps in milliseconds, by the Redis clock. The queries are not atomic.
+Times are Unix timestamps in seconds, by the Redis clock. The queries are not atomic.
 """
 
 from __future__ import annotations
@@ -87,14 +87,14 @@ class QueueRecord(NamedTuple):
     #: Scheduled jobs whose ETA has passed, and that no worker has promoted yet.
     due: int
     #: The ETA of the earliest of those.
-    first_due_ms: float | None
+    first_due: float | None
     dead_letters: int
     #: How many of the dead letters the retention may drop, and how many it has dropped.
     evictable: int
     evicted: int
     unique_keys: int
     #: The fingerprint of the job that workers have last seen to be next, and since when. See ``maintain_queues.lua``.
-    next_job: tuple[str, int] | None
+    next_job: tuple[str, float] | None
     #: The id of the worker that holds the single active consumer lock.
     lock_owner: str | None
     #: Weights by tenant, from message headers.
@@ -105,19 +105,19 @@ class QueueRecord(NamedTuple):
     stopped: dict[tuple[str | None, int], bool]
 
 
-def get_time_ms(store: Store) -> int:
+def get_time(store: Store) -> float:
     """Return the current time of the Redis server."""
     seconds, microseconds = store.connection.execute("TIME")
-    return int(seconds) * 1000 + int(microseconds) // 1000
+    return (int(seconds) * 1000 + int(microseconds) // 1000) / 1000
 
 
 def get_pause_end(store: Store, seconds: object) -> int:
-    """Return when a pause ends that begins now. Raise ValueError unless *seconds* is positive, or None for no end."""
+    """Return the end of a new pause in ms. Raise ValueError unless *seconds* is positive, or None for no end."""
     if seconds is None:
         return INDEFINITELY
     if not is_number(seconds) or not seconds > 0:
         raise ValueError(f"seconds = {seconds!r}: must be a positive number")
-    return round(min(INDEFINITELY, get_time_ms(store) + 1000 * seconds))
+    return round(min(INDEFINITELY, 1000 * (get_time(store) + seconds)))
 
 
 def find_used_queues(store: Store, queues: Sequence[QueueSpec]) -> set[str]:
@@ -178,7 +178,7 @@ class UniqueRecord(NamedTuple):
     """The state of a unique key. See ``lua/unique/_unique.lua``."""
 
     calls: int
-    due_at_ms: int | None
+    due_at: float | None
     #: The message of a debounced job's latest call, if the queued one is older.
     pending: bytes | None
 
@@ -191,7 +191,7 @@ def get_unique(store: Store, trailer: UniqueTrailer) -> UniqueRecord | None:
     )
     if token != trailer.token.encode():
         return None
-    return UniqueRecord(int(calls or 0), int(float(due_at)) if due_at else None, pending)
+    return UniqueRecord(int(calls or 0), int(float(due_at)) / 1000 if due_at else None, pending)
 
 
 def find_revoked(store: Store, task_ids: Sequence[str]) -> set[str]:
@@ -227,13 +227,13 @@ def get_bound_queues(store: Store, timeout: float = math.inf) -> set[str]:
     }
 
 
-def get_queue(store: Store, queue: str, priorities: Iterable[int], now_ms: int) -> QueueRecord:
+def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -> QueueRecord:
     """Return the state of a queue, apart from its subqueues and limits. *priorities* are those of Kombu's lists."""
     scheduled, due, dead_letters, evictable, unique_keys = execute_batched(
         store,
         [
             ("ZCARD", store.keys.scheduled(queue)),
-            ("ZCOUNT", store.keys.scheduled(queue), "-inf", now_ms),
+            ("ZCOUNT", store.keys.scheduled(queue), "-inf", round(1000 * now)),
             ("XLEN", store.keys.dead(queue)),
             ("ZCARD", store.keys.evictable(queue)),
             ("ZCARD", store.keys.unique_keys(queue)),
@@ -262,17 +262,17 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now_ms: int) 
             priority, _, tenant = suffix.partition(":")
             # The value is the entry id of a dead letter, or a delivery tag. Only a tag has colons.
             stopped[tenant or None, int(priority)] = ":" not in state[field]
-    is_locked = abs(now_ms - float(state.get("lock_renewed_at", 0))) < constants.LOCK_TTL_MS
+    is_locked = abs(1000 * now - float(state.get("lock_renewed_at", 0))) < constants.LOCK_TTL_MS
     return QueueRecord(
         kombu_lists=get_kombu_lists(store, queue, priorities),
         scheduled=scheduled,
         due=due,
-        first_due_ms=float(first_due[1]) if first_due else None,
+        first_due=float(first_due[1]) / 1000 if first_due else None,
         dead_letters=dead_letters,
         evictable=evictable,
         unique_keys=unique_keys,
         evicted=int(state.get("evicted", 0)),
-        next_job=(state["next_job"], int(state["next_job_since"]))
+        next_job=(state["next_job"], int(state["next_job_since"]) / 1000)
         if state.keys() >= {"next_job", "next_job_since"}
         else None,
         lock_owner=state.get("lock_owner") if is_locked else None,
@@ -348,7 +348,7 @@ def get_subqueue_index(store: Store, queue: str) -> list[JobList]:
                 (priority, SubqueueId(subqueue.tenant)), math.inf
             )
     pauses = list({each.limit for _, each in throttled if each.limit and each.limit.paused_task})
-    limits = get_limits(store, pauses, get_time_ms(store)) if pauses else {}
+    limits = get_limits(store, pauses, get_time(store)) if pauses else {}
     resumed = {limit.id for limit in limits.values() if not limit.is_suspended}
     return [
         JobList(

@@ -25,7 +25,7 @@ class RunningJob:
     worker: str
     #: If False, the job stays reserved until a live worker recovers it.
     worker_is_alive: bool
-    started_at_ms: int
+    started_at: float
     delivery_tag: DeliveryTag
     queue: str
     tenant: str | None
@@ -39,13 +39,13 @@ class Worker(WorkerInfo):
     """A worker as of its last heartbeat."""
 
     id: str
-    last_heartbeat_ms: int
+    last_heartbeat: float
     is_alive: bool
     running_jobs: list[RunningJob]
     task_names: frozenset[str] = field(repr=False)
 
 
-def get_workers(store: Store, now_ms: int, name: str | None = None) -> list[Worker]:
+def get_workers(store: Store, now: float, name: str | None = None) -> list[Worker]:
     """Return all registered workers, or those with a node name, including dead ones that are not yet recovered."""
     keys, execute = store.keys, store.connection.execute
     if name is None:
@@ -57,21 +57,21 @@ def get_workers(store: Store, now_ms: int, name: str | None = None) -> list[Work
         leases = []
     workers = []
     for member, score in leases:
-        worker_id, lease_expiry_ms = member.decode(), float(score)
+        worker_id, lease_expiry = member.decode(), float(score) / 1000
         fields = dict(store.scan_items("HSCAN", keys.worker(worker_id)))
         info = WorkerInfo.parse(fields[b"info"]) if b"info" in fields else WorkerInfo(worker_id)
         lease_ms = float(fields.get(b"lease_ms") or 1000 * info.stale_after)
-        is_alive = now_ms < lease_expiry_ms and b"missing" not in fields
+        is_alive = now < lease_expiry and b"missing" not in fields
         records = [ReservationRecord.parse(fields[slot]) for slot in fields if slot.isdigit()]
         jobs = [
-            RunningJob(info.name, is_alive, each.tag.fetched_at_us // 1000, *each)
+            RunningJob(info.name, is_alive, each.tag.fetched_at_us // 1000 / 1000, *each)
             for each in records
         ]
         workers.append(
             Worker(
                 **vars(info),
                 id=worker_id,
-                last_heartbeat_ms=int(lease_expiry_ms - lease_ms),
+                last_heartbeat=lease_expiry - lease_ms / 1000,
                 is_alive=is_alive,
                 running_jobs=jobs,
                 task_names=_parse_task_names(fields.get(b"tasks", b"[]")),

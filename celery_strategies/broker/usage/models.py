@@ -238,6 +238,11 @@ class UsageByTenant:
         return Usage.add_up([*self.tenants.values(), self.others])
 
     @property
+    def start(self) -> float:
+        """The beginning of the period, as a Unix time."""
+        return self.start_ms / 1000
+
+    @property
     def seconds(self) -> float:
         """The length of the period."""
         return (self.end_ms - self.start_ms) / 1000

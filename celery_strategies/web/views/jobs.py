@@ -56,13 +56,15 @@ def show_job() -> Response:
     try:
         with dashboard.open_client() as client:
             explanation = client.explain(
-                job_id, queue=request.args.get("queue"), timeout=SEARCH_TIMEOUT
+                job_id,
+                queue=request.args.get("queue"),
+                timeout=SEARCH_TIMEOUT,
+                snapshot=get_snapshot(),
             )
     except TimeoutError:
         abort(400, "The search timed out. `celery strategies explain` has no time limit.")
     finally:
         dashboard.search_lock.release()
-    get_snapshot()  # For the layout.
     if explanation.job is None:
         return render(
             "error.html", title="Job ended", message=f"Job {job_id} {explanation.description}"

@@ -38,7 +38,7 @@ def overview() -> Response:
         charts=charts,
         findings=get_dashboard().cache(Dashboard.run_checks).get(),
         queues=sorted(
-            queues, key=lambda queue: (not queue.limit.paused_until_ms, -queue.counts.backlog)
+            queues, key=lambda queue: (not queue.limit.paused_until, -queue.counts.backlog)
         ),
     )
 
@@ -49,7 +49,7 @@ def list_queues() -> Response:
     table = build_table(
         get_snapshot().queues.values(),
         columns.QUEUE_COLUMNS,
-        is_paused=lambda queue: queue.limit.paused_until_ms,
+        is_paused=lambda queue: queue.limit.paused_until,
     )
     return render("queues.html", table=table)
 
@@ -70,7 +70,7 @@ def show_queue() -> Response:
         tenants=build_table(
             sorted(snapshot.find_tenants(queue.name), key=lambda row: -row[1].running),
             columns.TENANT_COLUMNS,
-            is_paused=lambda row: row[1].limit.paused_until_ms,
+            is_paused=lambda row: row[1].limit.paused_until,
             prefix="tenants_",
         ),
         tasks=_build_task_table(tasks, "tasks_"),
@@ -110,7 +110,7 @@ def list_limits() -> Response:
     table = build_table(
         get_snapshot().get_active_limits(),
         columns.LIMIT_COLUMNS,
-        is_paused=lambda limit: limit.paused_until_ms,
+        is_paused=lambda limit: limit.paused_until,
     )
     return render("limits.html", table=table)
 
@@ -147,6 +147,6 @@ def _build_task_table(tasks: Iterable[Task], prefix: str = "") -> Table[Task]:
     return build_table(
         sorted(tasks, key=lambda task: (-(task.activity.throughput or 0), task.name)),
         columns.TASK_COLUMNS,
-        is_paused=lambda task: task.paused_until_ms,
+        is_paused=lambda task: task.paused_until,
         prefix=prefix,
     )

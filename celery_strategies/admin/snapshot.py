@@ -1,0 +1,540 @@
+"""The data model of a snapshot: workers, queues, tenants and limits. This module does no I/O.
+
+Times are Unix timestamps in seconds, by the Redis clock. A *backlog* is the sum of the waiting, throttled and
+paused jobs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from functools import cached_property
+from typing import NamedTuple
+
+from celery_strategies.broker.models import STARVATION_SECONDS, LimitId, QueueOptions, Retention
+from celery_strategies.broker.operations.limits import Limit
+from celery_strategies.broker.operations.queries import JobList
+from celery_strategies.broker.operations.workers import RunningJob, Worker
+from celery_strategies.broker.usage.models import Stats, Usage, UsageByTenant, UsageCounters
+from celery_strategies.errors import StrategiesError, suggest_name
+
+#: More than the three retries that Celery allows a job by default.
+MIN_FLAGGED_RETRIES = 4
+
+
+class JobState(str, Enum):
+    """The state of an unfinished job. Each job is in exactly one."""
+
+    #: Queued, and not in one of the states below. The limit of its queue or tenant may still delay it.
+    WAITING = "waiting"
+    #: Set aside by a worker until its ETA.
+    SCHEDULED = "scheduled"
+    #: Set aside by a worker until a task limit has capacity, or in an ordered sequence whose first job must wait.
+    THROTTLED = "throttled"
+    #: Would be waiting or throttled, but its queue or tenant is paused. Or set aside by a worker, as its task is.
+    PAUSED = "paused"
+    #: Reserved by a slot.
+    RUNNING = "running"
+    #: Kept after its last attempt has failed, or because no worker could run it.
+    FAILED = "failed"
+
+
+#: The states of the jobs in a backlog.
+QUEUED_STATES = frozenset((JobState.WAITING, JobState.THROTTLED, JobState.PAUSED))
+
+
+class Latency(NamedTuple):
+    """The age of the oldest waiting or due job, counted from its publication, ETA or yield. Without one, it is 0.
+
+    A job that waits for a limit of its tenant or task counts for the tenant's latency, but not for the queue's.
+    """
+
+    seconds: float
+    #: True if the producer has not recorded the time, so that it is only known since when the job has been next.
+    is_lower_bound: bool = False
+
+    @property
+    def is_known(self) -> bool:
+        """False for a lower bound of 0, which says nothing."""
+        return bool(self.seconds) or not self.is_lower_bound
+
+
+@dataclass(frozen=True)
+class Activity:
+    """How the jobs of a queue, of a task or of the whole broker have ended, on workers with ``-P strategies``."""
+
+    #: Since the counters were created.
+    totals: Stats
+    #: In the last five minutes or so. None if no such worker has consumed the queues in that time.
+    recent: Stats | None
+    #: The attempts that have ended per second, in the same period.
+    throughput: float | None
+
+    @classmethod
+    def add_up(cls, parts: Iterable[Activity]) -> Activity:
+        """Return the total of several queues or tasks."""
+        parts = list(parts)
+        recent = [part.recent for part in parts if part.recent is not None]
+        return cls(
+            Stats.add_up(part.totals for part in parts),
+            Stats.add_up(recent) if recent else None,
+            sum(part.throughput or 0 for part in parts) if recent else None,
+        )
+
+    @property
+    def failure_rate(self) -> float | None:
+        """The recent failed jobs as a fraction of those that have ended. None if none has."""
+        return self.recent.failure_rate if self.recent else None
+
+
+@dataclass(frozen=True)
+class Task:
+    """A task that a worker knows, that has run, or that is paused."""
+
+    #: An empty string stands for the messages that name no known task.
+    name: str
+    activity: Activity
+    paused_until: float | None
+    #: The jobs that workers have set aside because of a pause.
+    paused: int
+
+    @property
+    def only_retries(self) -> bool:
+        """Whether the task has recently been retried often, and none of its jobs has ended.
+
+        Celery's ``chord_unlock`` is exempt, because retrying is how it waits for a chord.
+        """
+        recent = self.activity.recent or Stats()
+        is_retrying = recent.retried >= MIN_FLAGGED_RETRIES and not recent.finished
+        return is_retrying and self.name != "celery.chord_unlock"
+
+
+@dataclass(frozen=True)
+class JobCounts:
+    """The number of jobs in each :class:`JobState`."""
+
+    waiting: int
+    scheduled: int
+    throttled: int
+    paused: int
+    running: int
+    failed: int
+
+    @classmethod
+    def add_up(cls, parts: Iterable[JobCounts]) -> JobCounts:
+        """Return the total of several queues or partitions."""
+        parts = list(parts)
+        return cls(**{state.value: sum(part[state] for part in parts) for state in JobState})
+
+    def __getitem__(self, state: JobState) -> int:
+        return getattr(self, state.value)
+
+    @property
+    def backlog(self) -> int:
+        """The number of waiting, throttled and paused jobs."""
+        return self.waiting + self.throttled + self.paused
+
+
+def get_percent(progress: float) -> int:
+    """Return a job's progress as a percentage. It is rounded down, so that 100 means that all work is done."""
+    return int(round(100 * progress, 6))  # 100 * 0.29 is 28.999...
+
+
+def get_queued_state(queue: str, job_list: JobList, paused: Collection[LimitId]) -> JobState:
+    """Return whether the jobs of a list are paused, throttled or waiting, given the limits that are paused."""
+    if paused and (
+        LimitId.for_queue(queue) in paused
+        or (job_list.tenant is not None and LimitId.for_tenant(queue, job_list.tenant) in paused)
+        or (job_list.tenant is not None and LimitId.for_tenant(None, job_list.tenant) in paused)
+        or (job_list.throttled_by or job_list.blocked_by) in paused
+    ):
+        return JobState.PAUSED
+    return JobState.THROTTLED if job_list.waits_for else JobState.WAITING
+
+
+@dataclass(frozen=True)
+class TenantState:
+    """A tenant in one queue. Scheduled and failed jobs are not tracked by tenant."""
+
+    #: None groups the jobs that have no tenant.
+    name: str | None
+    waiting: int
+    throttled: int
+    paused: int
+    running: int
+    weight: float
+    #: Its limit in this queue, and its overall limit.
+    limits: tuple[Limit, Limit]
+    #: None if unknown.
+    latency: Latency | None = None
+    #: The tenant's part of ``Queue.usage``. None if it has none, or is not among the heaviest tenants.
+    usage: Usage | None = None
+    #: Like ``latency``, but only of the jobs that lack nothing but a slot.
+    slot_wait: Latency | None = None
+
+    @cached_property
+    def limit(self) -> Limit:
+        """The stricter of the two limits, with the longer of their pauses."""
+        stricter = min(self.limits, key=lambda each: (each.room, -each.interval))
+        until = max(each.paused_until or 0 for each in self.limits)
+        return replace(stricter, paused_until=until) if until else stricter
+
+    def get_capacity(self, now: float) -> float:
+        """Return how many more jobs both limits let start now."""
+        return min(limit.get_capacity(now) for limit in self.limits)
+
+    @property
+    def backlog(self) -> int:
+        """The number of waiting, throttled and paused jobs."""
+        return self.waiting + self.throttled + self.paused
+
+    @property
+    def sort_key(self) -> tuple[object, ...]:
+        """Puts paused tenants first, then those with the most jobs, then those that have used the most."""
+        used = self.usage.slot_seconds if self.usage else 0
+        return not self.limit.paused_until, -self.backlog, -self.running, -used, self.name or ""
+
+
+@dataclass(frozen=True)
+class StoppedSequence:
+    """An ordered sequence that waits for an operator, because of ``strategies_stop_at_failure``."""
+
+    queue: str
+    #: The tenant or group, if any.
+    tenant: str | None
+    priority: int
+    #: False while the worker of the sequence's first job is missing, so that the job's outcome is unknown.
+    has_failed: bool
+
+    @property
+    def limit_id(self) -> LimitId:
+        """The limit that a snapshot shows as blocking the sequence, as it does while a retry is delayed."""
+        return LimitId("retry", self.queue, f"{self.priority}:{self.tenant or ''}")
+
+
+@dataclass(frozen=True)
+class Queue:
+    """A queue with its jobs, tenants and consumers."""
+
+    name: str
+    options: QueueOptions
+    counts: JobCounts
+    #: Scheduled jobs whose ETA has passed, and that no worker has promoted yet.
+    due: int
+    #: The non-empty lists that producers publish to, one per priority.
+    kombu_lists: list[JobList]
+    subqueues: list[JobList]
+    #: Those with jobs, usage, a weight override, a limit override or a pause. Paused ones first, then by backlog.
+    tenants: dict[str | None, TenantState]
+    running_jobs: list[RunningJob]
+    #: The live workers with the highest consumer priority.
+    consumers: list[Worker]
+    #: The live workers with a lower consumer priority.
+    standby: list[Worker]
+    #: The name of the worker that holds the single active consumer lock.
+    lock_holder: str | None
+    limit: Limit
+    activity: Activity
+    activity_by_task: dict[str, Activity]
+    #: The failed jobs that never started, and those whose failure no worker has recorded yet.
+    failed_not_run: int
+    #: How many failed jobs the retention has dropped.
+    failed_dropped: int
+    #: How many of the queue's jobs hold a unique or debounce key.
+    unique_keys: int
+    #: None if unknown.
+    latency: Latency | None = None
+    #: The age of the oldest job in each list that is not paused. On a cluster, see the partitions' snapshots.
+    ages: dict[JobList, Latency | None] = field(default_factory=dict)
+    #: For at least how many seconds the next job has been the same, although its limits let it start.
+    stalled_seconds: float = 0
+    #: In the last five minutes or so, or in the period that was passed to ``collect_snapshot``.
+    usage: UsageByTenant = field(default_factory=UsageByTenant)
+    usage_counters: UsageCounters = field(default_factory=UsageCounters)
+    stopped_sequences: list[StoppedSequence] = field(default_factory=list)
+
+    @property
+    def has_tenants(self) -> bool:
+        """Whether workers classify the jobs by tenant or group."""
+        return self.options.tenant_header is not None
+
+    @property
+    def job_lists(self) -> list[JobList]:
+        """All lists of queued jobs: Kombu's lists, then the subqueues."""
+        return self.kombu_lists + self.subqueues
+
+    @property
+    def unclassified(self) -> int:
+        """The number of jobs in Kombu's lists."""
+        return sum(job_list.length for job_list in self.kombu_lists)
+
+    @property
+    def hidden_from_stock_workers(self) -> int:
+        """The number of queued and scheduled jobs outside Kombu's lists."""
+        return self.counts.scheduled + sum(subqueue.length for subqueue in self.subqueues)
+
+    @cached_property
+    def fair_shares(self) -> dict[str | None, float]:
+        """How many of the running jobs each tenant would have under weighted max-min fairness."""
+        demands = []
+        for tenant in self.tenants.values():
+            demand = max(0, tenant.running + min(tenant.waiting, tenant.limit.room))
+            if demand:
+                demands.append((demand, tenant))
+        slots_left = float(self.counts.running)
+        weight_left = sum(tenant.weight for _, tenant in demands)
+        shares = {}
+        # Smallest demand per weight first, so that an unused share passes to the remaining tenants.
+        for demand, tenant in sorted(demands, key=lambda item: item[0] / item[1].weight):
+            entitlement = slots_left * tenant.weight / max(tenant.weight, weight_left)
+            shares[tenant.name] = min(demand, entitlement)
+            slots_left -= shares[tenant.name]
+            weight_left -= tenant.weight
+        return shares
+
+
+@dataclass(frozen=True)
+class Partition:
+    """One partition of a cluster."""
+
+    name: str
+    #: ``host:port`` of its shard's primary. None if unknown.
+    primary: str | None
+    #: The known queues whose jobs producers publish here.
+    queues: tuple[str, ...]
+    #: The state of this partition alone. None if it is unreachable.
+    snapshot: Snapshot | None
+    #: Why the partition is unreachable.
+    error: str | None = None
+    #: For each queue that is now mapped elsewhere, the failed jobs whose results and chords no worker has updated yet.
+    unreported: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def workers(self) -> list[Worker]:
+        """The live workers."""
+        return [each for each in self.snapshot.workers if each.is_alive] if self.snapshot else []
+
+    @property
+    def counts(self) -> JobCounts:
+        """The jobs of all its queues."""
+        queues = self.snapshot.queues if self.snapshot else {}
+        return JobCounts.add_up(queue.counts for queue in queues.values())
+
+    @property
+    def left_behind(self) -> dict[str, int]:
+        """The number of jobs that still need a worker here, for each queue that has any but is now mapped elsewhere."""
+        if self.snapshot is None:
+            return {}
+        totals = {}
+        for name, unreported in self.unreported.items():
+            counts = self.snapshot.queues[name].counts
+            if total := counts.backlog + counts.scheduled + counts.running + unreported:
+                totals[name] = total
+        return totals
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """The state of all workers, queues and limits at about the time ``now``.
+
+    On a cluster, the figures are the totals of all reachable partitions.
+    """
+
+    now: float
+    workers: list[Worker]
+    queues: dict[str, Queue]
+    #: The task limits that have running or throttled jobs, an override or a pause.
+    task_limits: dict[LimitId, Limit]
+    #: Sorted by name.
+    tasks: dict[str, Task]
+    retention: Retention
+    #: The bytes that the failed jobs of all queues may take. On a cluster, that is for the default partition.
+    failed_budget: int
+    #: Empty on a single server. The default partition is first.
+    partitions: dict[str, Partition] = field(default_factory=dict)
+    #: The active overall limits, which count a tenant's jobs in all queues, by tenant.
+    tenant_limits: dict[str, Limit] = field(default_factory=dict)
+
+    @cached_property
+    def tenant_pauses(self) -> dict[str, Limit]:
+        """Those of ``tenant_limits`` that are paused."""
+        return {name: limit for name, limit in self.tenant_limits.items() if limit.paused_until}
+
+    @cached_property
+    def activity(self) -> Activity:
+        """The total of all queues."""
+        return Activity.add_up(queue.activity for queue in self.queues.values())
+
+    def get_complete_queues(self) -> list[Queue]:
+        """Return the queues whose partitions are all reachable. The figures of any other queue are too low."""
+        unreachable = (each for each in self.partitions.values() if each.snapshot is None)
+        incomplete = {name for each in unreachable for name in each.queues}
+        return [queue for queue in self.queues.values() if queue.name not in incomplete]
+
+    def count_partitions(self, queue: str) -> int:
+        """Return the number of partitions to which a queue is mapped. It is 0 on a single server.
+
+        Args:
+            queue: The queue name.
+        """
+        return sum(queue in partition.queues for partition in self.partitions.values())
+
+    def get_starving_behind(self, queue: Queue) -> list[str]:
+        """Return the queues because of which a queue starves, or an empty list if it does not.
+
+        A queue starves if its next job has not started for a minute, while all of its consumers use the ``priority``
+        strategy, have no free slot, and run jobs of queues with a better rank.
+
+        Args:
+            queue: A queue of this snapshot.
+        """
+        if self.partitions:  # A spread queue starves as soon as it does in one partition.
+            parts = filter(None, (each.snapshot for each in self.partitions.values()))
+            found = (
+                part.get_starving_behind(part.queues[queue.name])
+                for part in parts
+                if queue.name in part.queues
+            )
+            return next(filter(None, found), [])
+        if queue.stalled_seconds < STARVATION_SECONDS:
+            return []
+        preferred: dict[str, None] = {}
+        for worker in queue.consumers:
+            busy = {job.queue for job in worker.running_jobs}
+            names = [
+                name for name in worker.queues[: worker.queues.index(queue.name)] if name in busy
+            ]
+            if (
+                worker.strategy != "priority"
+                or len(worker.running_jobs) < worker.slots
+                or not names
+            ):
+                return []
+            preferred.update(dict.fromkeys(names))
+        return list(preferred)
+
+    def get_partition_name(self, worker: Worker) -> str | None:
+        """Return the partition that a worker serves, or None on a single server.
+
+        Args:
+            worker: A worker of this snapshot.
+        """
+        for name, partition in self.partitions.items():
+            if partition.snapshot and any(each is worker for each in partition.snapshot.workers):
+                return name
+        return None
+
+    def get_queue(self, name: str) -> Queue:
+        """Return the queue with this name.
+
+        Args:
+            name: The queue name.
+
+        Raises:
+            StrategiesError: The queue is unknown. The message suggests a similar name.
+        """
+        if name not in self.queues:
+            raise StrategiesError(f"unknown queue {name}; {suggest_name(name, self.queues)}")
+        return self.queues[name]
+
+    def select_queues(self, name: str | None) -> list[Queue]:
+        """Return all queues if *name* is None, otherwise only the result of :meth:`get_queue`.
+
+        Args:
+            name: A queue name, or None.
+
+        Raises:
+            StrategiesError: The queue is unknown.
+        """
+        return list(self.queues.values()) if name is None else [self.get_queue(name)]
+
+    def find_tenants(self, queue_name: str | None = None) -> list[tuple[Queue, TenantState]]:
+        """Return tenants with their queues: paused ones first, then those with the most queued and running jobs.
+
+        Args:
+            queue_name: Include only this queue.
+        """
+        pairs = [
+            (queue, tenant)
+            for queue in self.select_queues(queue_name)
+            if queue.has_tenants
+            for tenant in queue.tenants.values()
+        ]
+        return sorted(
+            pairs,
+            key=lambda pair: (
+                not pair[1].limit.paused_until,
+                -pair[1].backlog - pair[1].running,
+            ),
+        )
+
+    def get_limits(self, queue: Queue, job_list: JobList) -> list[Limit]:
+        """Return the queue, tenant and task limits that are known to apply to the jobs of a list.
+
+        Args:
+            queue: A queue of this snapshot.
+            job_list: One of the queue's Kombu lists or subqueues.
+        """
+        limits = [queue.limit]
+        if job_list.is_subqueue:
+            limits += queue.tenants[job_list.tenant].limits
+        if limit_id := job_list.throttled_by or job_list.blocked_by:
+            limits.append(self.task_limits[limit_id])
+        return limits
+
+    def get_capacity(self, queue: Queue, job_list: JobList) -> float:
+        """Return how many jobs of a list its limits allow to start now.
+
+        Args:
+            queue: A queue of this snapshot.
+            job_list: One of the queue's Kombu lists or subqueues.
+        """
+        return min(limit.get_capacity(self.now) for limit in self.get_limits(queue, job_list))
+
+    def get_active_limits(self) -> list[Limit]:
+        """Return the task limits in use and the active queue and tenant limits: pauses first, then by backlog."""
+        limits = [*self.task_limits.values(), *self.tenant_limits.values()]
+        for queue in self.queues.values():
+            candidates = [queue.limit, *(tenant.limits[0] for tenant in queue.tenants.values())]
+            limits += [limit for limit in candidates if limit.is_active]
+        return sorted(
+            limits,
+            key=lambda limit: (
+                not limit.paused_until,
+                -limit.backlog,
+                -len(limit.running_jobs),
+                limit.name,
+            ),
+        )
+
+    def count_ready_jobs(self, queue: Queue) -> int:
+        """Return how many jobs could start now, given enough slots. This is the signal for autoscaling.
+
+        Due jobs and the jobs of dead workers are included, because it takes a running worker to requeue them.
+
+        Args:
+            queue: A queue of this snapshot.
+        """
+        orphaned = sum(not job.worker_is_alive for job in queue.running_jobs)
+        if queue.options.single_active and orphaned < queue.counts.running:
+            return 0
+        ready = (
+            queue.due
+            + orphaned
+            + sum(each.length for each in queue.kombu_lists if not each.blocked_by)
+        )
+        # Subqueues that share a limit compete for its capacity.
+        capacities: dict[LimitId, float] = {}
+        for subqueue in queue.subqueues:
+            limits = self.get_limits(queue, subqueue)
+            for limit in limits:
+                if limit.id not in capacities:
+                    capacities[limit.id] = limit.get_scaling_capacity(self.now)
+            startable = int(min(subqueue.length, *(capacities[limit.id] for limit in limits)))
+            ready += startable
+            for limit in limits:
+                capacities[limit.id] -= startable
+        if queue.options.single_active:
+            ready = min(ready, 1)
+        return int(min(ready, queue.limit.get_scaling_capacity(self.now)))
