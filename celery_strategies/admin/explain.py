@@ -419,6 +419,8 @@ def _is_preferred(worker: Worker, queue: Queue, other: Queue) -> bool:
     pair = sorted((queue, other), key=lambda each: worker.queues.index(each.name))
     lengths = {each.name: each.counts.backlog for each in pair}
     running = {each.name: len(each.running_jobs) for each in pair}
+    if len(own := running.keys() & {job.queue for job in worker.running_jobs}) == 1:
+        running = dict.fromkeys(own, 1)  # A queue of which the worker runs nothing goes first.
     return all(
         order_queues(worker.strategy, lengths, name, running)[0] == queue.name for name in lengths
     )

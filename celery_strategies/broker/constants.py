@@ -82,6 +82,8 @@ MAX_IDLE_CANDIDATES = 64
 CATCH_UP_TURNS = 4
 #: When sharing by time, a quiet tenant goes first for the run time of this many average jobs.
 CREDIT_JOBS = 16
+#: The first job of a tenant that returns is expected to take at most this many times the queue's mean.
+MAX_FIRST_ESTIMATE = 4
 #: The tenants with a backlog get a turn at least once for this many tenants that come and go on their credit.
 VISITS_PER_TURN = 64
 #: Makes loads that differ only by rounding, such as 3 / 0.3 and 1 / 0.1, count as equal.
@@ -95,6 +97,8 @@ RUN_TIME_SMOOTHING = 8
 # Workers
 
 MIN_HEARTBEAT_INTERVAL_MS = round(1000 * MIN_HEARTBEAT_INTERVAL)
+#: Under ``least_busy``, this many slots of a worker first serve the queues of which none of them has a job.
+SPREAD_SLOTS = 20
 #: A worker's reservations are refreshed within this many heartbeat intervals.
 HEARTBEATS_PER_REFRESH = 8
 #: How long an owner without a running job keeps the lock of a queue if it does not renew it.
@@ -136,4 +140,4 @@ CLUSTER_SCHEMES = {"redis-cluster": False, "valkey-cluster": False, "rediss-clus
 #: The concurrency header that lifts a tenant's plan.
 DEFAULT_PLAN = "default"
 #: For how long the last place in a tenant's overall limit waits for the queue whose turn it is.
-KEEP_PLACE_MS = 1000
+KEEP_PLACE_MS = 10_000

@@ -42,7 +42,7 @@ def setup(app: Celery, *, tenant: Callable[[Any], object] | str | bool | None = 
     """Turn on fair share, with `strategies_strategy = "least_busy"` and `strategies_fair_share_by = "time"`.
 
     These are defaults, which the app's configuration overrides. Call this where the app is created, before or after
-    `config_from_object`. It does not load the configuration.
+    `config_from_object`. It does not load the configuration. If queues have ranks, the strategy stays `priority`.
 
     Args:
         app: The Celery app.
@@ -85,7 +85,7 @@ def load_settings(
     Raises:
         ImproperlyConfigured: A setting or an override is invalid. Only the first is reported.
     """
-    settings, errors = read_settings(conf)
+    settings, errors = read_settings(conf, has_ranks=bool(ranks))
     if errors:
         raise errors[0]
     overrides: dict[str, Any] = {"ranks": {**settings.ranks, **dict(map(_parse_rank, ranks))}}
@@ -99,17 +99,20 @@ def load_settings(
     return replace(settings, **overrides)
 
 
-def read_settings(conf: Mapping[str, object]) -> tuple[Settings, list[ImproperlyConfigured]]:
+def read_settings(
+    conf: Mapping[str, object], *, has_ranks: bool = False
+) -> tuple[Settings, list[ImproperlyConfigured]]:
     """Validate a configuration, collecting the errors instead of raising them.
 
     Args:
         conf: ``app.conf`` or any other mapping.
+        has_ranks: Whether the command line gives ranks.
 
     Returns:
         The valid settings, and an error for each setting that was ignored because it is invalid,
         unknown, or in conflict with another setting.
     """
-    entries, errors = _collect_entries(conf)
+    entries, errors = _collect_entries(conf, has_ranks)
     values: dict[str, Any] = {name: entry.value for name, entry in entries.items()}
     keys = {name: entry.key for name, entry in entries.items()}
     for name, error in _find_conflicts(Settings(**values), keys):
@@ -133,7 +136,7 @@ def _parse_rank(option: str) -> tuple[str, int]:
 
 
 def _collect_entries(
-    conf: Mapping[str, object],
+    conf: Mapping[str, object], has_ranks: bool = False
 ) -> tuple[dict[str, _Entry], list[ImproperlyConfigured]]:
     """Merge the layers of a configuration into valid entries by name, and a list of errors.
 
@@ -158,6 +161,8 @@ def _collect_entries(
             except Exception as error:  # Evaluating a lazy value can raise anything.
                 message = f"{key} cannot be read: {truncate_line(repr(error))}"
                 errors.append(ImproperlyConfigured(message))
+        if layer is defaults and (has_ranks or entries.get("ranks", _Entry("", None)).value):
+            layer_entries.pop("strategy", None)  # Only the strategy "priority" follows ranks.
         entries = {**layer_entries, **entries}
     return {
         name: entry for name, entry in entries.items() if not _is_off(name, entry.value)

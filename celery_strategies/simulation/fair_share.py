@@ -17,6 +17,7 @@ from celery_strategies.broker.constants import (
     LOAD_SKEW,
     LOAD_TOLERANCE,
     MAX_CANDIDATES,
+    MAX_FIRST_ESTIMATE,
     MAX_IDLE_CANDIDATES,
     RUN_TIME_SMOOTHING,
     TIE_RANGE,
@@ -110,7 +111,10 @@ class FairQueue(Generic[Job]):
             tie_breaker = min(len(self._idle) + len(self._busy), TIE_RANGE - 1)
             latest = self._virtual_time - TIE_RANGE
             start = max(0, latest - self._get_span(CREDIT_JOBS), min(latest, tenant.last_turn))
-            tenant.finish_time = start + self._get_stride(tenant) + tie_breaker
+            stride = self._get_stride(tenant)
+            if not tenant.running and (mean := self._mean_run_times.get(None)):
+                stride = min(stride, self._get_stride(tenant, MAX_FIRST_ESTIMATE * mean))
+            tenant.finish_time = start + stride + tie_breaker
             self._place(tenant)
 
     def start(self) -> tuple[Job, Start]:

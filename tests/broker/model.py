@@ -159,7 +159,7 @@ class Model:
         #: The plan of each tenant. The model does not know when jobs are classified, so the simulation reads
         #: these from Redis and checks them.
         self.plans: dict[str, LimitRule] = {}
-        #: The overall limits, each with a queue that will be offered its last place within a second.
+        #: The overall limits, each with a queue that will be offered its last place soon.
         self.deferred: set[LimitId] = set()
         self._numbers = itertools.count(1)
         self._holders: dict[str, Job] = {}
@@ -351,6 +351,10 @@ class Model:
 
     def is_restricted(self, job: Job) -> bool:
         """Return whether an operator has paused a running job's tenant, or allows it fewer jobs than it runs."""
+        for limit in job.acquired:
+            rule = limit.scope == "task" and "[" not in str(limit.name) and self.get_rule(limit)
+            if rule and rule.concurrency is not None:
+                return False  # The job would keep a shared limit.
         for limit in self.get_tenant_limits(job):
             state, is_overall = self.limits[limit], limit.scope == "overall"
             default = self.limits[LimitId("tenants", None if is_overall else job.queue)].override
@@ -443,15 +447,18 @@ class Model:
         return sum(limit[:2] == ("tenant", queue) for limit in held)
 
     def order_queues(
-        self, strategy: Strategy, served: list[str], *, priority_across_queues: bool
+        self, strategy: Strategy, served: list[str], own: set[str], *, priority_across_queues: bool
     ) -> list[str]:
-        """Return the queues in the order of a strategy. The worker's latest job came from the last of *served*."""
+        """Return the queues in the order of a strategy. The worker's latest job came from the last of *served*.
+
+        It is running jobs of the queues *own*.
+        """
         queues = list(self.options)
         turns = [queue for queue in queues if queue not in served] + served
         if strategy == "round_robin" and priority_across_queues:
             return turns
         if strategy == "least_busy":
-            return sorted(turns, key=self.count_queue)
+            return sorted(turns, key=lambda queue: (queue in own, self.count_queue(queue)))
         if strategy in ("max_len", "min_len"):
             sign = -1 if strategy == "max_len" else 1
             return sorted(queues, key=lambda queue: sign * len(self.select(State.QUEUED, queue)))

@@ -6,6 +6,8 @@ The two differ because the model does not know whose turn it is, nor which of it
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
+from operator import le, lt
 from typing import TYPE_CHECKING, NamedTuple
 
 from celery_strategies.broker.models import LimitId
@@ -96,14 +98,20 @@ class PreemptionModel:
             may = must = lead > 0 or (lead == 0 and outranks)
             if lead == 0 and queue == job.queue and self._model.options[queue].tenant_header:
                 may, must = self._compare_tenants(job, waiting)
-            may_hold_less, must_hold_less = self._compare_holdings(job, waiting)
-            may_refuse |= may and not must_hold_less
+            is_optional = worker.strategy == "least_busy" and not is_compared
+            may_hold_less, must_hold_less = self._compare_holdings(
+                job, waiting, le if is_optional else lt
+            )
+            may_refuse |= may and not must_hold_less and not is_optional
+            must &= must_hold_less
             may &= may_hold_less
             possible |= {queue} if may else set()
             certain |= {queue} if must else set()
         return possible, set() if may_refuse else certain
 
-    def _compare_holdings(self, job: Job, waiting: list[Job]) -> tuple[bool, bool]:
+    def _compare_holdings(
+        self, job: Job, waiting: list[Job], allows: Callable[[float, float], bool]
+    ) -> tuple[bool, bool]:
         """Return whether the next waiting job may be of a tenant to which a job can yield, and whether it must."""
         if any(each.is_migrated for each in (job, *waiting)):
             return True, False
@@ -121,7 +129,7 @@ class PreemptionModel:
             for each in waiting
             for load in ([0] if each.tenant == job.tenant else get_loads(each))
         ]
-        return min(others) < max(own), max(others) < min(own)
+        return allows(min(others), max(own)), allows(max(others), min(own))
 
     def _get_waiting(self, worker: Worker, job: Job, queue: str) -> list[Job]:
         """Return the jobs of a queue that the slot could fetch, if its job left room in its queue."""

@@ -13,7 +13,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from celery_strategies.broker.constants import SEQUENCE_HEADER
+from celery_strategies.broker.constants import KEEP_PLACE_MS, SEQUENCE_HEADER
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     DeliveryTag,
@@ -223,7 +223,10 @@ class Simulation:
             model.deferred.discard(LimitId("overall", job.queue, job.tenant))
         self._excuse_passed_jobs(job, plans)
         queues = model.order_queues(
-            worker.strategy, worker.served, priority_across_queues=worker.priority_across_queues
+            worker.strategy,
+            worker.served,
+            {each.job.queue for each in worker.deliveries.values()},
+            priority_across_queues=worker.priority_across_queues,
         )
         candidates = model.get_candidates(
             worker.id,
@@ -275,7 +278,8 @@ class Simulation:
                     or any(each.cost for each in fetched.limits)
                 )
             )
-            if until > model.now or may_have_had_one:
+            kept_until = float(execute("HGET", self.store.keys.limit(limit), "kept_until") or 0)
+            if max(until, kept_until) > model.now or may_have_had_one:
                 model.held_back |= {
                     job.name
                     for job in jobs
@@ -299,7 +303,7 @@ class Simulation:
         self.model.deferred = {
             LimitId.parse(limit.decode())._replace(queue=queue)
             for queue, limit, due_ms in self._read_timers().union(earlier)
-            if limit.startswith(b"overall:") and due_ms <= self.model.now + 1000
+            if limit.startswith(b"overall:") and due_ms <= self.model.now + KEEP_PLACE_MS
         }
 
     def _has_saved_place(self, job: Job) -> bool:
@@ -457,6 +461,15 @@ class Simulation:
         del worker.deliveries[slot]
         model.release(job, started=False)
         model.throttle(job, exhausted)
+        key, execute = self.store.keys.limit(exhausted), self.store.connection.execute
+        held_until, kept_until = (
+            int(each or 0) for each in execute("HMGET", key, "held_until", "kept_until")
+        )
+        has_waiters |= kept_until > model.now
+        if held_until > model.limits[exhausted].paused_until:  # The job keeps its turn at a rate.
+            assert costs[exhausted], f"{exhausted} waits, although it has no costs"
+            assert held_until == model.now + 100
+            model.limits[exhausted].paused_until = held_until
         assert has_waiters or not model.has_capacity(exhausted), f"{job} was throttled needlessly"
         self.log("throttle", job)
         return False

@@ -46,7 +46,7 @@ def test_a_shared_worker_helps_the_queue_that_has_no_workers_of_its_own(fleet, o
     fleet.publish("m*9", "mail")
     fleet.publish("e*9", "exports")
     assert fetch([fleet.slot("mail", "least_busy", "mailer") for _ in range(4)]) == "mmmm"
-    assert fetch(slots) == "eeee"
+    assert fetch(slots) == "emee"
 
 
 def test_a_less_busy_queue_does_not_upset_the_turns_of_the_others(fleet):
@@ -104,3 +104,26 @@ def test_no_job_yields_to_a_tenant_that_holds_as_many_slots(
     for _ in range(3):
         clock.advance(1)
         assert find_yield(slots[0]) is None
+
+
+def test_a_shared_worker_serves_a_queue_whose_own_workers_are_full(fleet):
+    slots = start_worker(fleet, 4)
+    fleet.heartbeat("exporter")
+    fleet.publish("hog*4", "exports")
+    fleet.publish("hog*9", "mail")
+    fetch([fleet.slot("exports", "least_busy", "exporter") for _ in range(4)] + slots)
+    fleet.publish("a*1", "exports")
+    assert fetch(slots[:1]) == "a"
+
+
+@pytest.mark.parametrize(("others", "expected"), [(2, "mail"), (3, "hooks")])
+def test_the_waiting_job_of_a_busy_tenant_does_not_stop_all_yields(fleet, others, expected):
+    queues = ("mail", "hooks", "exports", "scans")
+    fleet.declare(WorkerInfo("worker", queues=queues, slots=2 + others), *[FAIR] * 4)
+    slots = [fleet.slot(" ".join(queues), "least_busy") for _ in range(2 + others)]
+    fleet.publish("a*2", "exports")
+    fleet.publish(f"b*{others}", "scans")
+    assert fetch(slots)[0] == "a"
+    fleet.publish("b*1", "mail")
+    fleet.publish("light*1", "hooks")
+    assert find_yield(slots[0]) == expected

@@ -20,7 +20,9 @@ def run(fleet, clock):
     """Serve both queues by rank in steps of 0.1 s, and count the starts. Limits and steps to run are by tenant."""
     slots, remaining = [fleet.slot(" ".join(QUEUES)) for _ in range(4)], Counter()
 
-    def run(steps: int, limits: dict[str, TaskLimit], lengths=(), on_start=lambda tenant: None):
+    def run(
+        steps: int, limits: dict[str, TaskLimit], lengths=(), on_start=lambda tenant: None, extra=()
+    ):
         starts = Counter()
         for _ in range(steps):
             fleet.declare(WorkerInfo("worker", queues=QUEUES, slots=4), BY_TIME, BY_TIME)
@@ -28,7 +30,7 @@ def run(fleet, clock):
             for slot in slots:
                 remaining[slot] -= 1
                 while remaining[slot] <= 0 and (name := slot.fetch()):
-                    if fleet.store.acquire_limits(slot.held.tag, [limits[name[0]]]):
+                    if fleet.store.acquire_limits(slot.held.tag, [*extra, limits[name[0]]]):
                         starts[name[0]] += 1
                         remaining[slot] = dict(lengths).get(name[0], 1)
                         on_start(name[0])
@@ -121,3 +123,28 @@ def test_a_tenant_at_its_own_limit_still_gets_its_share_of_a_task_limit(
                     calls.append(name[0])
         clock.advance(0.1)
     assert calls.count("a") == 3
+
+
+def test_a_concurrency_keeps_a_place_for_a_waiter_whose_workers_are_busy(fleet, clock):
+    fleet.declare(WorkerInfo("worker", queues=QUEUES, slots=0), FAIR, FAIR)
+    limit, idle, busy = TaskLimit("api", LimitRule(1)), fleet.slot("first"), fleet.slot("second")
+    fleet.publish("whale*20", "first")
+    fleet.publish("light*1", "second")
+    starts = []
+    for _ in range(3):
+        for _ in range(3):
+            idle.start(limit)
+            clock.advance(1)
+            fleet.store.promote_scheduled(QUEUES)
+        starts.append(busy.start(limit))
+    assert "light1" in starts
+
+
+@pytest.mark.parametrize("is_separate", [False, True], ids=["one limit", "two limits"])
+def test_a_concurrency_does_not_upset_the_shares_of_a_rate(fleet, run, is_separate):
+    rule = LimitRule(None if is_separate else 3, 1, 1000)
+    extra = [TaskLimit("connections", LimitRule(3))] * is_separate
+    limits = {"w": TaskLimit("api", rule, cost=2000), "m": TaskLimit("api", rule, cost=100)}
+    fleet.publish("whale*9 minnow*70", "first")
+    starts = run(120, limits, {"w": 4, "m": 4}, extra=extra)
+    assert starts["m"] >= 45

@@ -7,7 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import INDEFINITELY, LimitId, QueueOptions, Verdict, WorkerInfo
+from celery_strategies.broker.models import (
+    INDEFINITELY,
+    LimitId,
+    QueueOptions,
+    TaskLimit,
+    Verdict,
+    WorkerInfo,
+)
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
@@ -64,10 +71,13 @@ def test_the_queues_of_a_tenant_at_its_limit_take_turns(fleet, queues):
     assert min(starts[queue] for queue in QUEUES) >= 2
 
 
-def test_a_queue_without_a_free_slot_keeps_a_place_for_only_a_second(fleet, clock):
+def test_a_queue_without_a_free_slot_keeps_a_place_for_ten_seconds(fleet, clock):
     fill(fleet, LimitRule(1))
     assert [fleet.fetch(), fleet.fetch(1, "mail")] == ["a1", "."]
     assert fleet.slots["a1"].fetch() is None
+    clock.advance(9)
+    fleet.store.promote_scheduled(["jobs"])
+    assert fleet.fetch() == "."
     clock.advance(1.1)
     fleet.store.promote_scheduled(["jobs"])
     assert fleet.fetch() == "a2"
@@ -91,3 +101,14 @@ def test_resumable_jobs_yield_until_an_operators_rule_holds(fleet, queue, change
         if fleet.store.checkpoint(tag, 2, name, message, None, True)[0] is Verdict.YIELD:
             yields += fleet.store.yield_job(tag, message)
     assert yields == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"), [("export", Verdict.CONTINUE), ("export[a]", Verdict.YIELD)]
+)
+def test_the_job_of_a_paused_tenant_finishes_if_it_would_keep_a_shared_limit(fleet, name, expected):
+    fill(fleet)
+    slot = fleet.slot()
+    slot.start(TaskLimit(name, LimitRule(2)))
+    fleet.store.pause(Target(tenant="a").pause_id, INDEFINITELY)
+    assert fleet.store.checkpoint(slot.held.tag, 1, "a1", slot.held.message)[0] is expected

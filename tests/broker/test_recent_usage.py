@@ -72,3 +72,13 @@ def test_the_memory_of_usage_is_bounded(fleet, run):
     run(3)
     assert fleet.client.hlen(key) == 20_000
     assert fleet.client.ttl(key) > 0
+
+
+def test_one_long_job_in_the_past_costs_a_tenant_only_a_few_turns(fleet, run, clock):
+    fleet.publish("quiet*1")
+    run(1)
+    clock.advance(300)
+    fleet.publish("a*90 b*90")
+    run(100)
+    fleet.publish("quiet*1")
+    assert "q" in run(11)

@@ -97,7 +97,7 @@ MUTATIONS = {
         "queues.set_timer(rivals[i].queue, limit_id, until_ms)",
     ),
     "paused-tenant-keeps-its-slots": Mutation(
-        "broker/lua/fair_share/checkpoint.lua", "state.is_suspended or "
+        "broker/lua/fair_share/checkpoint.lua", "state.is_paused or "
     ),
     "resume-everywhere-unblocks-nobody": Mutation(
         "broker/lua/limits/_overall_limits.lua",
@@ -184,7 +184,7 @@ MUTATIONS = {
     ),
     "yield-to-heavier-tenant": Mutation(
         "broker/lua/fair_share/_preemption.lua",
-        "turn and holds_as_much(turn, reservation, selection)",
+        "turn and holds_as_much(turn, reservation, selection, is_optional)",
         "false",
     ),
     "plain-queue-is-never-busy": Mutation(

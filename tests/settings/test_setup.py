@@ -71,3 +71,12 @@ def test_an_invalid_tenant_is_reported_as_the_setting(app):
     setup(app, tenant="customer")
     with pytest.raises(ImproperlyConfigured, match="strategies_fair_share = 'customer'"):
         read(app)
+
+
+def test_ranks_keep_their_effect(app):
+    setup(app)
+    assert load_settings(app.conf, ranks=["alerts=1"]).strategy == "priority"
+    app.conf.strategies_ranks = {"alerts": 1}
+    assert load_settings(app.conf).strategy == "priority"
+    app.conf.strategies_strategy = "least_busy"
+    assert load_settings(app.conf).strategy == "least_busy"

@@ -53,6 +53,26 @@ function reservations.list(worker_id)
   return reservations.decode_all(worker_id, call('HGETALL', keys.worker(worker_id)))
 end
 
+-- Return the fields of a worker's hash for its first slots. Redis takes strings faster than numbers.
+local function list_first_slots()
+  local slots = {}
+  for index = 1, constants.SPREAD_SLOTS do
+    slots[index] = '' .. index - 1
+  end
+  return slots
+end
+
+local FIRST_SLOTS = list_first_slots()
+
+-- Return the reservations of a worker's first slots, except one, as a single text. Decoding them would take too long.
+function reservations.read_first(worker_id, except)
+  local texts = call('HMGET', keys.worker(worker_id), unpack(FIRST_SLOTS))
+  for index, slot in ipairs(FIRST_SLOTS) do
+    texts[index] = slot ~= except and texts[index] or ''
+  end
+  return table.concat(texts)
+end
+
 -- Return the reservations among some fields of a worker's hash, which alternate with their values.
 function reservations.decode_all(worker_id, fields)
   local found = {}

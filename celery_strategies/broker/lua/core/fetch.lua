@@ -204,9 +204,22 @@ local function get_length(position)
   return (length > 0 or encoded_options[position]) and length or nil -- A damaged counter must not hide a queue's jobs.
 end
 
--- Return how many jobs of the queue at a position are running on all workers, or nil if it has no job to start.
+local own_jobs
+
+-- Return how busy the queue at a position is, or nil if it has no job to start. That is the number of its running jobs
+-- on all workers. But a queue of which this worker runs nothing goes first, since its other workers may be stuck in
+-- long jobs. Only the worker's first slots see to that, so that a fetch need not read thousands.
 local function get_running(position)
-  return not is_known_empty(position) and require('running').count_queue(queue_names[position]) or nil
+  if is_known_empty(position) then
+    return nil
+  end
+  local queue = queue_names[position]
+  local count = #queue_names > 1 and require('running').count_queue(queue) or 0
+  if count == 0 or tonumber(slot) >= constants.SPREAD_SLOTS then
+    return count
+  end
+  own_jobs = own_jobs or reservations.read_first(worker_id, slot)
+  return own_jobs:find('"queue":' .. cjson.encode(queue), 1, true) and count + 2 ^ 32 or count
 end
 
 -- Count a job toward its queue's running jobs, unless fair share has done so.

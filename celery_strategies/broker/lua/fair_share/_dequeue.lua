@@ -161,14 +161,15 @@ local function check_turn(turn, options, only_looks)
   if exhausted then
     -- Unblocked subqueues go first, because other tenants wait behind them for their task limits.
     block(queue, priority, unblocked or subqueue, exhausted)
-    if exhausted == throttled_by and wait_lists.is_lagging(queue, priority, subqueue) then
-      limits.save_place({ unpack(limit_ids, 2) }, throttled_by)
+    if exhausted == throttled_by and tenant ~= ids.NO_TENANT and wait_lists.is_lagging(queue, priority, subqueue) then
+      limits.save_place(queue, unpack(limit_ids))
     end
   elseif not throttled_by and subqueues.is_sequence_blocked(queue, priority, tenant, options) then
     fair_share.block(queue, priority, tenant)
   else
     return subqueue, states
   end
+  limits.release_kept(queue, limit_ids, exhausted)
 end
 
 -- Pop the next job of the tenant whose turn it is, unless check_turn() blocks it. Returns the message, a partial

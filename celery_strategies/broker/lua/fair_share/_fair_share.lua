@@ -366,12 +366,16 @@ function fair_share.get_score(queue, priority, subqueue)
   return call('ZSCORE', keys.subqueues(queue, priority), subqueue)
 end
 
--- Return the finish time with which a tenant becomes eligible. See activate().
-local function get_first_finish_time(state)
+-- Return the finish time with which a tenant becomes eligible, given the `count` of its running jobs. See activate().
+local function get_first_finish_time(state, count)
   local tie_breaker = math.min(call('ZCARD', keys.subqueues(state.queue, state.priority)), TIE_RANGE - 1)
   local latest, last_turn = state.virtual_time - TIE_RANGE, state.share_by_time and get_usage(state).last_turn or 0
   local start = math.max(0, latest - get_span(state, constants.CREDIT_JOBS), math.min(latest, last_turn))
-  return start + compute_stride(state) + tie_breaker
+  -- The mean of a tenant without a running job may be that of one long job, days ago.
+  local usage = state.share_by_time and count == 0 and get_usage(state) or {}
+  local run_time_ms = usage.queue_mean
+    and math.min(usage.tenant_mean or usage.queue_mean, constants.MAX_FIRST_ESTIMATE * usage.queue_mean)
+  return start + compute_stride(state, run_time_ms) + tie_breaker
 end
 
 -- Make a tenant eligible, one stride after the current virtual time, less its credit. The tenant thus waits for no
@@ -384,13 +388,14 @@ function fair_share.activate(queue, priority, tenant, resume)
     delete_entry(queue, priority, tenant)
     state.entry = false
   end
-  local finish_time = get_first_finish_time(state)
+  local count = count_running(state)
+  local finish_time = get_first_finish_time(state, count)
   local turn = resume and call('HGET', keys.state(queue), turn_field(priority, tenant)) or ''
   local kept_time, lag = turn:match('^(%-?%d+) (%d+)$')
   if kept_time then
     finish_time = math.min(finish_time, math.max(kept_time, state.virtual_time - lag))
   end
-  place(state, finish_time, count_running(state))
+  place(state, finish_time, count)
   fair_share.mark_activated(queue)
 end
 

@@ -2,7 +2,7 @@
 --
 -- The job competes for its own slot, as if it were the first waiting job of its tenant. It yields if a fetch would
 -- prefer another job, and no free slot is about to take that one. The job keeps its task limits (see _permits.lua), so
--- it never yields to a job that waits for one of them. Nor does it yield to a tenant that holds as many slots.
+-- it never yields to a job that waits for one of them. Nor does it yield to a tenant that holds more slots.
 --
 -- Two keys keep the yields to those that are needed:
 --   yield_claim      names the slot that is being vacated for a queue. No other job yields until that slot has fetched.
@@ -89,8 +89,8 @@ local function select_priorities(reservation, queue, priorities, outranks, acros
 end
 
 -- Return whether the tenant of a result of dequeue.peek() is not that of a reserved job, and already holds as many
--- slots for its weight, in all of the worker's queues together.
-local function holds_as_much(turn, reservation, selection)
+-- slots for its weight, in all of the worker's queues together. If `equal_may_go`, that tenant must hold more.
+local function holds_as_much(turn, reservation, selection, equal_may_go)
   local tenant, own, other = ids.parse_subqueue(reservation.subqueue), 0, 0
   if turn == true or turn.tenant == tenant then
     return false
@@ -99,7 +99,8 @@ local function holds_as_much(turn, reservation, selection)
     own = own + running.count(ids.tenant_limit(each.queue, tenant))
     other = other + running.count(ids.tenant_limit(each.queue, turn.tenant))
   end
-  return fair_share.is_passed_over(other / turn.weight, math.max(1, own) / fair_share.get_running_weight(reservation))
+  own, other = math.max(1, own) / fair_share.get_running_weight(reservation), other / turn.weight
+  return fair_share.is_passed_over(other, own) and not (equal_may_go and fair_share.is_passed_over(own, other))
 end
 
 -- Return the queues with a job that may run, and that goes before a reserved job by the strategy or by its priority.
@@ -114,10 +115,13 @@ local function find_urgent_queues(reservation, selection, standby)
     local priorities = select_priorities(reservation, queue, each.priorities, goes_first, selection.across_queues)
     for _, priority in ipairs(standby[queue] and {} or priorities) do
       local turn = dequeue.peek(reservation, queue, priority)
-      if turn and holds_as_much(turn, reservation, selection) then
+      -- A less busy queue gets the slot only if the job yields for it, and only until it is as busy.
+      local is_optional = own_count and not selection.across_queues and queue ~= reservation.queue
+      local is_refused = turn and holds_as_much(turn, reservation, selection, is_optional)
+      if is_refused and not is_optional then
         return nil
       elseif turn then
-        found[#found + 1] = queue
+        found[#found + 1] = not is_refused and queue or nil
         break
       end
     end

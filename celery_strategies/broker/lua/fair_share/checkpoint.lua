@@ -13,13 +13,14 @@ local tag, number, task_id, message, time_slice_ms = ARGV[2], tonumber(ARGV[3]),
 local FIRST_QUEUE_ARGUMENT = 10
 
 -- Return whether an operator has paused the tenant of a reserved job, or has limited it to fewer jobs than it runs.
+-- A job that would keep a shared limit from all other tenants meanwhile runs on instead.
 local function is_tenant_restricted(reservation)
   local queue, tenant = reservation.queue, require('ids').parse_subqueue(reservation.subqueue)
   local options = tenant ~= '' and queues.get_options(queue) or {}
   for _, limit_id in ipairs(queues.get_tenant_limits(queue, tenant, options)) do
     local state = require('limits').get_state_in(queue, limit_id, options)
-    if state.is_suspended or state.is_exceeded and state.is_imposed then
-      return true
+    if state.is_paused or state.is_exceeded and state.is_imposed then
+      return not require('permits').has_shared(reservation)
     end
   end
 end

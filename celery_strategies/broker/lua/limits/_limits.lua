@@ -20,8 +20,6 @@ local RATE_TOLERANCE_MS = 100
 local MAX_DEBT_MS = 3650 * clock.DAY_MS
 -- For how long a keyed limit's hash outlasts its rate or pause, so that a key in steady use keeps its total cost.
 local IDLE_GRACE_MS = 30000
--- See save_place().
-local SAVE_PLACE_MS = 30000
 local STATE_FIELDS = {
   'concurrency',
   'interval_ms',
@@ -73,14 +71,14 @@ end
 -- Return the current state of a limit. `options` are those of the limit's queue, if the caller has them.
 --   has_capacity  whether a job may start now
 --   is_blocked    whether anything but the rate is in the way
---   is_paused     whether a pause or a back-off is in the way
+--   is_halted     whether a pause or a back-off is in the way
 --   saturated     whether the concurrency is used up; nil if there is no concurrency
 --   is_exceeded   whether more jobs run than the concurrency allows, as after it was lowered
 --   available_at  the time (ms) from which rate, pause and back-off allow a start
 --   has_rule      whether there is a concurrency or a rate
 --   has_costs, head_start   see wait_lists.give_head_start()
 --   interval_ms, burst, next_start (the theoretical arrival time of GCRA), is_backing_off, override ('1' or false)
---   is_suspended  whether a pause is in the way
+--   is_paused     whether a pause is in the way
 --   is_imposed    whether the rule is an operator's
 --   concurrency, percent, is_last_place, kept_for, kept_until  see _overall_limits.lua
 -- A limit without a stored rule takes the rule from the options. An overall limit needs those of the job's queue.
@@ -115,13 +113,13 @@ function limits.get_state(limit_id, options)
   local available_at = math.max(next_start - interval_ms * (burst - 1), resumes_at)
   local excess = concurrency and running.count(limit_id) - concurrency
   local saturated = excess and excess >= 0
-  if saved_until and excess == -1 and saved_until - now <= SAVE_PLACE_MS then
+  if saved_until and excess == -1 and saved_until - now <= constants.KEEP_PLACE_MS then
     available_at = math.max(available_at, saved_until)
   end
   return {
     has_capacity = not saturated and available_at <= now,
     is_blocked = saturated or resumes_at > now,
-    is_paused = resumes_at > now,
+    is_halted = resumes_at > now,
     saturated = saturated,
     is_exceeded = saturated and excess > 0,
     available_at = available_at,
@@ -133,20 +131,28 @@ function limits.get_state(limit_id, options)
     head_start = tonumber(head_start),
     is_backing_off = backoff_until > now,
     override = override,
-    is_suspended = (tonumber(paused_until) or 0) > now,
+    is_paused = (tonumber(paused_until) or 0) > now,
     is_imposed = override or rule.override,
     concurrency = concurrency,
     percent = tonumber(percent),
-    is_last_place = excess == -1 or interval_ms > 0,
+    is_last_place = excess == -1 or tenant and interval_ms > 0,
     kept_for = kept_ms > 0 and kept_ms <= constants.KEEP_PLACE_MS and kept_for,
     kept_until = now + kept_ms,
   }
 end
 
+-- Return a result of get_state() without capacity if the limit's last place is kept for another queue.
+function limits.exclude_kept(state, queue)
+  local is_kept = state.has_capacity and state.is_last_place and (state.kept_for or queue) ~= queue
+  return is_kept and setmetatable({ has_capacity = false, available_at = state.kept_until }, { __index = state })
+    or state
+end
+
 -- Return the state of a limit for a job of a queue with these options.
 function limits.get_state_in(queue, limit_id, options)
   local state, scope, _, tenant = limits.get_state(limit_id, options), ids.parse_limit(limit_id)
-  return scope == 'overall' and require('overall_limits').narrow(state, queue, tenant) or state
+  return scope == 'overall' and require('overall_limits').narrow(state, queue, tenant)
+    or limits.exclude_kept(state, queue)
 end
 
 -- Use up `cost` units of a limit's rate, and mark the limit as changed. Unless it is overridden, renew its expiry.
@@ -217,12 +223,25 @@ function limits.release(limit_id, reservation, refund)
   end
 end
 
--- Keep the last place in a tenant's limits from its backlog for a while, because a job of the tenant lags on the wait
--- list of a task limit. Otherwise the two limits might never have capacity at the same moment.
-function limits.save_place(limit_ids, task_limit)
-  local state, until_ms = limit_ids[1] and limits.get_state(task_limit), clock.now_ms + SAVE_PLACE_MS
-  for _, limit_id in ipairs(state and not state.is_paused and state.available_at < until_ms and limit_ids or {}) do
+-- Keep the last place of each limit that a lagging job needs, for a while: that of its task from other queues, and that
+-- of its tenant from the tenant's backlog. Otherwise they might never have capacity when the job's queue has a slot.
+function limits.save_place(queue, task_limit, ...)
+  local state, until_ms = limits.get_state(task_limit), clock.now_ms + constants.KEEP_PLACE_MS
+  if state.saturated and not state.kept_for then
+    call('HSET', keys.limit(task_limit), 'kept_for', queue, 'kept_until', until_ms)
+  end
+  for _, limit_id in ipairs(not state.is_halted and state.available_at < until_ms and { ... } or {}) do
     call('HSET', keys.limit(limit_id), 'saved_until', until_ms)
+  end
+end
+
+-- Stop keeping the last place of some limits for a queue, whose job must wait for something else than these.
+function limits.release_kept(queue, limit_ids, exhausted)
+  for _, limit_id in ipairs(limit_ids) do
+    if limit_id ~= exhausted and call('HGET', keys.limit(limit_id), 'kept_for') == queue then
+      call('HDEL', keys.limit(limit_id), 'kept_for', 'kept_until')
+      limits.mark_changed(limit_id)
+    end
   end
 end
 
@@ -259,13 +278,14 @@ local function unblock_waiters(limit_id)
     head_start, first_queue = wait_lists.give_head_start(limit_id, state, blocked_queues)
   end
   for _, queue in ipairs(blocked_queues) do
-    if state.has_capacity and (not head_start or queue == first_queue) then
-      -- Loads apply only to a limit with a concurrency: for a mere rate, `saturated` is nil.
-      if not wait_lists.unblock_next(limit_id, queue, state.saturated == false) then
+    local own = limits.exclude_kept(state, queue)
+    if own.has_capacity and (not head_start or queue == first_queue) then
+      -- Loads apply only to a limit with a concurrency: for a mere rate, `saturated` is nil. Costs go first.
+      if not wait_lists.unblock_next(limit_id, queue, state.saturated == false and not state.has_costs) then
         queues.wake_worker(queue) -- The whole queue was blocked.
       end
     elseif not state.saturated then
-      queues.set_timer(queue, limit_id, head_start or state.available_at)
+      queues.set_timer(queue, limit_id, head_start or own.available_at)
     end
   end
 end

@@ -36,6 +36,16 @@ function permits.keep(reservation)
   return ids.throttled_subqueue(tenant, owner)
 end
 
+-- Return whether a reserved job has a permit of a limit without a key.
+function permits.has_shared(reservation)
+  for _, limit_id in ipairs(reservation.limits or {}) do
+    local is_shared = ids.parse_limit(limit_id) == 'task' and not ids.is_keyed_limit(limit_id)
+    if is_shared and limits.get_state(limit_id).concurrency then
+      return true
+    end
+  end
+end
+
 -- Free the permits of such a subqueue, and return the ids of their limits.
 function permits.free(queue, subqueue)
   local tenant, owner = ids.parse_subqueue(subqueue)

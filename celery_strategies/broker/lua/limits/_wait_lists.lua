@@ -116,7 +116,7 @@ function wait_lists.shift(queue, priority, subqueue, jobs)
 end
 
 -- Return as how many jobs a cost counts on a wait list. `state` is that of its limit.
-function wait_lists.count_jobs(state, cost)
+function wait_lists.to_jobs(state, cost)
   return state.interval_ms > 0 and math.min(MAX_STEPS, cost * state.interval_ms / STEP_MS) or 1
 end
 

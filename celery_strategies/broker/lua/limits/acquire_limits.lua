@@ -20,6 +20,8 @@ local wait_lists = require_lazily('wait_lists')
 local QUEUE_TTL_MS = 60000
 -- How often a job that has permits looks for the end of a pause. On the pause's wait list, it would lose them.
 local PAUSE_POLL_MS = 1000
+-- See keep_turn().
+local TURN_POLL_MS = 100
 
 this_call.caller_promotes = true
 
@@ -94,7 +96,7 @@ end
 
 -- Move the tenant back on a limit's wait list by a job's cost. Joining the list `has_counted` it as an ordinary job.
 local function count_cost(request, has_counted)
-  local jobs = wait_lists.count_jobs(request.state, request.cost) - (has_counted and 1 or 0)
+  local jobs = wait_lists.to_jobs(request.state, request.cost) - (has_counted and 1 or 0)
   wait_lists.shift(queue, priority, ids.throttled_subqueue(tenant, request.id), jobs)
 end
 
@@ -111,8 +113,19 @@ local function wait_in_line(_, message, request)
   end
 end
 
+-- If a job has waited for a rate with costs, and now finds another limit used up, let that rate wait for the job while
+-- its units accrue. Otherwise a large job would take them whenever small ones fill a concurrency. Returns whether so.
+local function keep_turn(request)
+  local rate = throttled_by and throttled_by ~= request.id and limits.get_state(throttled_by)
+  local is_brief = not ids.is_keyed_limit(request.id) and not request.state.is_halted
+  if is_brief and rate and rate.has_costs and rate.next_start - rate.interval_ms > clock.now_ms then
+    call('HSET', keys.limit(throttled_by), 'held_until', clock.now_ms + TURN_POLL_MS)
+    return true
+  end
+end
+
 for _, request in ipairs(reservation.has_state and requests or {}) do
-  if limits.get_state(request.id).is_paused then
+  if limits.get_state(request.id).is_halted then
     return give_up(wait_for_pause, request.id)
   end
 end
@@ -127,11 +140,11 @@ for _, request in ipairs(requests) do
   limit_rules.set(request.id, request.rule, 'default')
   requested[request.id] = true
   if not keep_if_held(request) then
-    request.state = limits.get_state(request.id)
+    request.state = limits.get_state_in(queue, request.id)
     if resumes and request.state.is_blocked then
       return give_up(settlement.throttle_first, request.id)
     elseif not resumes and (not request.state.has_capacity or has_earlier_waiters(request.id)) then
-      return give_up(wait_in_line, request)
+      return keep_turn(request) and give_up(settlement.throttle_first, throttled_by) or give_up(wait_in_line, request)
     end
     table.insert(to_acquire, request)
   end
