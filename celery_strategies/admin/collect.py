@@ -159,8 +159,7 @@ def find_declared_queues(app: Celery, store: PartitionStore, *, thorough: bool) 
     Finding the bindings takes a scan of all keys. In a large database, the app's routes replace it unless *thorough*.
     """
     names = {*app.amqp.queues, *(store.partitions.map.by_queue if store.partitions.map else ())}
-    [size] = store.connection.pipeline(("DBSIZE",))
-    if thorough or not isinstance(size, int) or size <= MAX_SCANNED_KEYS:
+    if thorough or queries.count_keys(store) <= MAX_SCANNED_KEYS:
         return names | queries.get_bound_queues(store)
     routes = app.conf.task_routes.values() if isinstance(app.conf.task_routes, dict) else ()
     routed = (each.get("queue") if isinstance(each, dict) else each for each in routes)

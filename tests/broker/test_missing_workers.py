@@ -89,7 +89,7 @@ def test_a_missing_worker_is_listed_as_dead_with_its_job_and_its_last_heartbeat(
     [worker] = get_workers(fleet.store, now_ms / 1000, "away")
     assert not worker.is_alive
     assert now_ms - round(1000 * worker.last_heartbeat) == 1000 * LEASE
-    assert [each.tag for each in worker.reservations] == [tag]
+    assert [each.delivery_tag for each in worker.running_jobs] == [tag]
 
 
 @pytest.mark.parametrize(

@@ -212,16 +212,16 @@ def test_a_pause_that_ends_while_it_is_copied_does_not_remain(
 ):
     command(f"pause --{kind} {name}")
     map_queues(jobs="a")
-    pause = getattr(PartitionStore, f"pause_{kind}")
+    pause = PartitionStore.pause
 
     def resume_and_pause(*arguments):
-        monkeypatch.setattr(PartitionStore, f"pause_{kind}", pause)
+        monkeypatch.setattr(PartitionStore, "pause", pause)
         command(f"resume --{kind} {name}")
         pause(*arguments)
 
-    monkeypatch.setattr(PartitionStore, f"pause_{kind}", resume_and_pause)
+    monkeypatch.setattr(PartitionStore, "pause", resume_and_pause)
     copy_pauses(confine(app, "a"))
-    assert getattr(PartitionStore, f"pause_{kind}") is pause
+    assert PartitionStore.pause is pause
     assert get_overrides(store("a"), 0) == {}
 
 
@@ -254,7 +254,7 @@ def test_changes_apply_in_every_partition(app, map_queues, store, send, command)
     command("limit --queue reports --to 1")
     assert "reports" in command("limits")
     assert "only the default partition" in command("rollback --queue reports", 1)
-    assert command("jobs delete --queue jobs -f") == "38 jobs deleted\n"
+    assert command("jobs delete --queue jobs -f") == "38 jobs deleted\n2 jobs skipped: running\n"
     assert len(json.loads(command("audit-log --json"))["entries"]) == 10
 
 
@@ -263,7 +263,7 @@ def test_a_cancel_reaches_every_partition(app, map_queues, store, send, command)
     send("a", task_id="a")
     assert command("jobs cancel a -f") == "1 job cancelled\n"
     assert all(store(name).is_revoked("a") for name in "abc")
-    assert "not found" in command("explain a", 1)
+    assert "ended with REVOKED" in command("explain a")
     assert app.backend.get_state("a") == "REVOKED"
 
 

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from importlib.resources import files
-from typing import Any
 
 from celery import Celery
 from celery.backends.redis import RedisBackend
-from celery.states import SUCCESS
 
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job
 from celery_strategies.broker.operations.browse import parse_envelope
+from celery_strategies.broker.operations.chords import uncount_member
 from celery_strategies.execution.failures import read_request
 
 
@@ -49,22 +47,6 @@ def rejoin_chord(app: Celery, job: Job, *, dry_run: bool) -> str | None:
         if member.get("chord") and member.get("group_id"):
             if not isinstance(app.backend, RedisBackend):
                 return "in a chord that may still fail, because the result backend is not Redis"
-            if not _uncount(app.backend, member, dry_run):
+            if not uncount_member(app.backend, member, dry_run):
                 return "in a chord that has ended, so the retry does not run its body"
     return None
-
-
-def _uncount(backend: Any, member: dict[str, Any], dry_run: bool) -> bool:
-    """Remove a member's failure from its chord. Return False if the chord has ended."""
-    keys = [backend.get_key_for_group(member["group_id"], f".{each}") for each in "jstd"]
-    index = "+inf" if member.get("group_index") is None else member["group_index"]
-    client, task_id, failures = backend.client, member["task_id"], []
-    is_list = client.type(keys[0]) == b"list"
-    for entry in (
-        client.lrange(keys[0], 0, -1) if is_list else client.zrangebyscore(keys[0], index, index)
-    ):
-        _, counted_id, state, _ = backend.decode(entry)
-        if counted_id == task_id and state != SUCCESS and not dry_run:
-            failures.append(entry)
-    script = files(__package__).joinpath("uncount_member.lua").read_text()
-    return bool(client.eval(script, len(keys), *keys, f"{task_id}:{index}", *failures))

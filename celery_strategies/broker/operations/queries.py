@@ -159,6 +159,12 @@ def get_failed_budget(store: Store, retention: Retention) -> int:
     return max(constants.MIN_FAILED_BYTES, min(constants.MAX_FAILED_BYTES, share))
 
 
+def count_keys(store: Store) -> int:
+    """Return the number of keys in the database, or 0 if the server does not tell."""
+    [size] = store.connection.pipeline(("DBSIZE",))
+    return size if isinstance(size, int) else 0
+
+
 def count_scheduled(store: Store, queue: str) -> int:
     """Return the number of a queue's scheduled jobs."""
     return store.connection.execute("ZCARD", store.keys.scheduled(queue))
