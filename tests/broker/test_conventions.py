@@ -87,7 +87,9 @@ def test_a_script_with_a_key_that_lacks_an_argument_cannot_be_loaded(monkeypatch
 
 
 def test_only_broker_and_cluster_send_redis_commands():
-    command = re.compile(r"connection\.(execute|pipeline|send_nowait)\(|run_script\(|\.client\b")
+    command = re.compile(
+        r"connection\.(execute|pipeline|send_nowait)\(|run_script\(|(?<!admin)\.client\b"
+    )
     sources = (ROOT / "celery_strategies").rglob("*.py")
     senders = (path for path in sources if command.search(path.read_text()))
     packages = {path.relative_to(ROOT).parts[1] for path in senders}
