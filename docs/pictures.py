@@ -68,10 +68,8 @@ PAGES = {
     "tenant": "tenant?name=acme",
     "task": "task?name=shop.reports.build",
     "worker": "worker?name=web1@shop",
-    **{
-        name: name
-        for name in ("queues", "tenants", "tasks", "workers", "limits", "audit-log", "simulator")
-    },
+    **{name: name for name in ("queues", "tasks", "workers", "limits", "audit-log", "simulator")},
+    "tenants": "tenants?period=10 min",
 }
 DOCUMENTED_PAGES = ("overview", "tenants", "failed-jobs", "job")
 SIZES = {"": (1280, 830), "-phone": (390, 1300)}

@@ -14,7 +14,7 @@ import pytest
 from celery_strategies import checks
 from celery_strategies.admin import run_checks
 from celery_strategies.admin.checks import doctor
-from celery_strategies.broker.models import LimitId, QueueSpec, TaskLimit
+from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, TaskLimit
 from celery_strategies.broker.usage.encoding import encode_stats_entry
 from celery_strategies.settings import LimitRule
 
@@ -199,3 +199,27 @@ def test_the_command_for_a_back_off_shows_its_end(clock, store, send, fake_worke
     with remedy("strategies limits") as hint:
         assert "backing off until" in command(hint)
         clock.advance(61)
+
+
+def test_raising_a_limit_that_a_tenant_uses_up(
+    app, clock, store, send, fake_worker, command, remedy
+):
+    app.conf.strategies_fair_share = True
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    web1, limit = fake_worker(), TaskLimit("api", LimitRule(1))
+    for slot, tenant in enumerate(("acme", "bolt")):
+        send("a", tenant=tenant)
+        web1.acquire(web1.fetch(slot), limit)
+    clock.advance(20)
+    with remedy("raise the limit"):
+        command("limit --task api --to 2")
+        assert web1.acquire(web1.fetch(1), limit)
+
+
+def test_the_same_priority_levels(app, redis, send, log, make_worker, remedy):
+    send("a")
+    redis.client.rename("jobs", "jobs\x06\x162")  # As by a producer with more levels.
+    with remedy("strategies_priority_levels"):
+        app.conf.strategies_priority_levels = 10
+        make_worker().drain()
+    assert log.read() == ["a"]

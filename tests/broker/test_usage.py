@@ -151,7 +151,7 @@ def test_a_day_with_100_000_tenants_takes_bounded_memory_and_names_last_nights_w
     ledger, fleet, clock
 ):
     random, sizes = Random(1), []
-    delays = [3600] * 24 + [600] * 12 + [6] * (4 * REPORTS_PER_FOLD - 5)
+    delays = [3600] * 24 + [600] * 12 + [12] * (4 * REPORTS_PER_FOLD - 5)
     for step, delay in enumerate(delays):
         clock.advance(delay)
         tenants = {name: Usage(random.random()) for name in draw_light_tenants(random, 60)}
@@ -159,7 +159,9 @@ def test_a_day_with_100_000_tenants_takes_bounded_memory_and_names_last_nights_w
             for _ in range(20):
                 usage.add_start(random.lognormvariate(0, 2))
         whale = {"whale": Usage(3600)} if step == 12 else {}
-        ledger.send(UsageByTenant(tenants={**tenants, **whale}))
+        waits = [usage.waits for usage in tenants.values()]
+        tasks = {f"proj.task{n}": Stats(20, runtimes=waits[n]) for n in range(10)}
+        ledger.send(UsageByTenant(tenants={**tenants, **whale}, tasks=tasks))
         sizes.append(
             sum(fleet.client.memory_usage(key, 0) or 0 for key in fleet.store.keys.usage("jobs"))
         )

@@ -91,10 +91,7 @@ def test_the_figures_beside_a_chart_agree_with_it(
     charts = re.findall("data-chart='(.*?)'", client.get(f"?period={period}").text)
     slots, throughput, waits = (json.loads(each)["lines"][0] for each in charts)
     text, times = client.read(f"?period={period}"), json.loads(charts[0])["times"]
-    assert (
-        f"Throughput {throughput['overall']} attempts, {period} Failure rate {failure_rate}.0 %"
-        in text
-    )
+    assert f"Throughput {throughput['overall']} in {period} Failure rate {failure_rate}.0 %" in text
     assert f"acme {slots['overall']} {waits['overall']} 1 " in text
     area = sum((times[i + 1] - times[i]) * slots["values"][i] for i in range(0, len(times), 2))
     assert area / (times[-1] - times[0]) == pytest.approx(float(slots["overall"]), abs=0.01)

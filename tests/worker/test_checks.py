@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 
+import pytest
+
 from tests.support.waiting import wait_until
 
 
@@ -13,13 +15,15 @@ def test_the_banner_names_the_strategy_and_the_state_of_fair_share(start_worker)
     assert re.search(r"strategy: +max_len\s+.> fair share: OFF", log)
 
 
-def test_stock_workers_are_named_until_they_are_switched(app, start_worker, command):
+@pytest.mark.parametrize(("pool", "prefix"), [("prefork", ""), ("gevent", "shop:")])
+def test_stock_workers_are_named_until_they_are_switched(app, start_worker, command, pool, prefix):
+    app.conf.broker_transport_options = {"global_keyprefix": prefix}
     start_worker("other", "-n", "elsewhere@test", stock=True, pool="solo")
     stock = start_worker("jobs", "-n", "old@test", stock=True, pool="solo")
     app.conf.strategies_fair_share = True
     first = start_worker(strategies_fair_share=True, pool="threads")
     assert "fair share: ON" in first.log()
-    second = start_worker(strategies_fair_share=True)
+    second = start_worker(strategies_fair_share=True, pool=pool)
     [finding] = json.loads(command("doctor --json"))
     assert finding["message"].endswith("backlog of jobs away from the stock workers old@test")
     wait_until(lambda: "{message}. Hint: {hint}".format(**finding) in second.log())

@@ -156,7 +156,7 @@ def test_a_task_is_flagged_while_it_only_retries(app, make_worker, command):
             hook.delay(is_down)
         worker.drain()
         is_reported = "retries" in [each["check"] for each in json.loads(command("doctor --json"))]
-        assert ("only retries" in command("tasks")) == is_reported
+        assert ("keeps being retried" in command("status")) == is_reported
         return is_reported
 
     worker = make_worker()

@@ -175,7 +175,7 @@ def _check_quotas(snapshot: Snapshot) -> Iterator[Finding]:
                 f"{truncate_line(name)} uses up the limit {limit.name}: {format_count(limit.backlog)} of "
                 f"{format_count(len(by_tenant), 'tenant')} waiting, for up to {format_duration(longest)}"
             )
-            yield Finding.warning("quota", message, "Raise the limit, or limit the tenant")
+            yield Finding.warning("quota", message, "raise the limit")
 
 
 def find_crowding(snapshot: Snapshot) -> list[Crowding]:
