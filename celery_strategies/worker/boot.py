@@ -31,6 +31,7 @@ from celery_strategies.execution.backoff import get_max_backoff
 from celery_strategies.execution.checkpointer import (
     get_checkpoint_timeout,
     get_time_slice,
+    is_resumable,
 )
 from celery_strategies.publishing import unique
 from celery_strategies.publishing.declarations import validate_wrappers
@@ -126,6 +127,7 @@ def validate_tasks(app: Celery, settings: Settings) -> None:
         get_max_backoff(task)
         get_time_slice(task, settings)
         get_checkpoint_timeout(task)
+        is_resumable(task)
         validate_limits(task, settings)
     validate_wrappers(app.tasks.values(), (LIMITS_ATTRIBUTE, unique.UNIQUE_ATTRIBUTE))
 

@@ -105,7 +105,7 @@ def test_a_lower_retention_needs_confirmation(command, failed):
         "Each queue keeps up to 1 failed job for 7 days, and all queues share 50 MB",
         "jobs: 1 job dropped so far",
     ]
-    assert "1 failed job dropped" in command("status")
+    assert "retention has dropped 1 more" in command("status")
 
 
 def test_every_change_is_in_the_audit_log(app, store, command, failed, get_audit_log):
@@ -142,7 +142,7 @@ def test_a_paused_tenant_comes_first_even_without_jobs(command, send, store):
         send("a", tenant=f"t{number}")
     store.classify("test", QueueSpec("jobs"))
     command("pause --queue jobs --tenant idle")
-    assert "paused tenants: idle" in command("status")
+    assert "tenant idle in jobs is paused" in command("status")
     for row in (command("tenants").splitlines()[2], command("limits").splitlines()[1]):
         assert row.startswith("idle ")
         assert row.endswith("paused indefinitely")

@@ -1003,11 +1003,13 @@ def test_an_invalid_task_option_stops_the_worker(app, define, option, value):
         validate_tasks(app, load_settings(app.conf))
 
 
-def test_a_checkpoint_timeout_that_the_pool_cannot_enforce_is_logged(app, define, caplog):
-    define(checkpoint_timeout=5)
+def test_a_checkpoint_timeout_that_the_pool_cannot_enforce_is_reported(app, command):
+    @app.task(name="export", shared=False, checkpoint_timeout=5)
+    def export(): ...
+
+    assert "checkpoint_timeout" not in command("doctor")
     app.conf.strategies_pool = "threads"
-    validate_tasks(app, load_settings(app.conf))
-    assert "The checkpoint_timeout of task long has no effect" in caplog.text
+    assert "the checkpoint_timeout of task export has no effect" in command("doctor")
 
 
 # Loops and coroutines
