@@ -52,9 +52,9 @@ def check_server(store: Store) -> Iterator[Finding]:
 
 @register("server")
 def check_persistence(store: Store) -> Iterator[Finding]:
-    """Warn about a server without an append-only file."""
+    """Warn about a server with neither an append-only file nor a replica."""
     with suppress(ResponseError):  # check_server() reports that.
-        if not diagnostics.get_server_info(store).append_only:
+        if not diagnostics.get_server_info(store).is_durable:
             message = "Redis has appendonly no: a crash loses all jobs since its last snapshot"
             yield Finding.warning("persistence", message, "set appendonly to yes")
 

@@ -461,3 +461,11 @@ def test_send_task_finds_a_task_of_an_app_that_is_not_finalized(redis):
     with Celery(broker=redis.url, set_as_current=False) as app:
         app.task(name="sync", shared=False, ignore_result=True)(unique()(sync))
         assert app.send_task("sync").id == app.send_task("sync").id
+
+
+def test_a_debounced_step_that_a_stock_worker_takes_leaves_no_key(app, declare, redis):
+    declare(debounce(1)).apply_async(["acme"], link_error=app.tasks["work"].si("failed"))
+    trailer = UniqueTrailer.from_envelope(json.loads(redis.client.rpop("jobs")))
+    with app.connection_for_write() as connection:
+        release_unique(connection.default_channel, trailer)
+    assert not redis.client.keys("*generations*")

@@ -27,7 +27,8 @@ class ServerInfo(NamedTuple):
     is_full: bool
     #: Whether the last RDB save or AOF write failed.
     persistence_failed: bool
-    append_only: bool
+    #: Whether an append-only file or a replica outlasts a crash. Many hosted servers offer only the latter.
+    is_durable: bool
     #: The open connections, and the most that the server accepts. That is 0 if it does not tell.
     clients: int
     max_clients: int
@@ -59,7 +60,7 @@ def get_server_info(store: Store) -> ServerInfo:
         has_memory_limit=info.get("maxmemory") != "0",
         is_full=0 < int(info.get("maxmemory", 0)) < used,
         persistence_failed="err" in statuses,
-        append_only=info.get("aof_enabled") != "0",
+        is_durable=info.get("aof_enabled") != "0" or info.get("connected_slaves", "0") != "0",
         clients=int(info.get("connected_clients", 0)),
         max_clients=int(info.get("maxclients", 0)),
     )

@@ -346,6 +346,8 @@ def check_no_leftover_keys(history: History) -> Iterator[Violation]:
         each.job in history.jobs and history.jobs[each.job].task == "debounced" for each in kept
     )
     for event in history.select("leftover"):
+        if event.text.endswith(".reply.celery.pidbox") and history.losses:
+            continue  # A worker was killed or cut off while it asked for stock workers. Celery's mingle does the same.
         if not (history.config.stock_worker and "unacked" in event.text) and not (
             keeps_generations and ":generations:" in event.text
         ):

@@ -8,3 +8,4 @@ local key = unique.find(ARGV[2])
 if key then
   unique.hand_over(key)
 end
+unique.on_deleted(ARGV[2]) -- No slot will report the end of this job.
