@@ -110,8 +110,12 @@ def check_cancels(history: History) -> Iterator[Violation]:
                 if each.time > run.start
                 and (each.text == "cancel" or any(get_span(each).start > it.time for it in cancels))
             ]
-            if told and (run.is_complete or any(step.time > told[0] for step in run.steps)):
-                yield Violation("cancel", f"{job.id} went on after its cancel", (job.id,))
+            # A run that has failed saves its state once more, and may be told only then.
+        if told and (
+            (run.is_complete and run.end > told[0])
+            or any(step.time > told[0] for step in run.steps)
+        ):
+            yield Violation("cancel", f"{job.id} went on after its cancel", (job.id,))
         result = history.results[job.id]
         is_cancelled = any(run.interruption == "cancelled" for run in runs)
         if is_cancelled and job.behavior != "cancel":
@@ -169,5 +173,6 @@ def check_one_copy(history: History) -> Iterator[Violation]:
     for run in history.runs:
         verdicts = _find_verdicts(history, run) if run.steps else []
         told = [each.time for each in verdicts if each.text == "requeued" and each.time > run.start]
-        if told and (run.is_complete or run.steps[-1].time > told[0]):
+        # A run that has failed saves its state once more, and may be told only then.
+        if told and ((run.is_complete and run.end > told[0]) or run.steps[-1].time > told[0]):
             yield Violation("G2 copies", f"{run.job.id} went on beside its copy", (run.job.id,))
