@@ -99,13 +99,13 @@ def repair(client: Client) -> None:
 
 
 @click.command(epilog=format_example("record jobs.csv --seconds 3600"))
-@click.argument("file", type=click.File("x", encoding="utf-8"))
+@click.argument("file", type=click.File("w", encoding="utf-8"))
 @click.option(
     "--seconds", type=click.FloatRange(min=0), default=math.inf, help="Stop after this time."
 )
 @click.pass_obj
 def record(context: CLIContext, file: TextIO, seconds: float) -> None:
-    """Write the jobs that stock workers finish to a new FILE for simulate, until Ctrl-C.
+    """Write the jobs that stock workers finish to FILE for simulate, until Ctrl-C.
 
     Producers and workers must call celery_strategies.setup(). The file has times, tenants and queues, but no arguments.
     """
