@@ -49,6 +49,7 @@ class Job:
     Attributes:
         id: The task id. A message without one gets an id that is derived from its bytes.
         root_id: The id of the first job of its workflow.
+        group_id: The id of the Celery group or chord of which it is a member.
         task: None if the headers name no task, as with task protocol 1.
         queue: The queue name.
         state: The job's state, as `status` counts it.
@@ -79,6 +80,7 @@ class Job:
 
     id: str
     root_id: str | None
+    group_id: str | None
     task: str | None
     queue: str
     state: JobState
@@ -136,7 +138,8 @@ class JobSelector:
         task: A task name, in which `*` matches any text.
         tenant: A tenant or group.
         ids: Any of these ids.
-        root_id: The id of the first job of a workflow: of a chain, a chord, or the jobs that a job has published.
+        root_id: The id of the first job of a workflow: of a chain, or the jobs that a job has published. A group
+            or chord that no job has published has no root, so pass the id of its `GroupResult`.
         error: The name of an exception class, in which `*` matches any text. Only failed jobs have one.
         reason: Text that a failed job's reason contains, ignoring case.
         worker: The name of the worker that runs the job, or on which it has failed.
@@ -215,7 +218,7 @@ class JobSelector:
         if not (
             self.queue in (None, job.queue)
             and self.tenant in (None, job.tenant)
-            and self.root_id in (None, job.root_id)
+            and self.root_id in (None, job.root_id, job.group_id)
             and self.worker in (None, job.worker)
             and (self.states is None or job.state in self.states)
             and (self.ids is None or job.id in self.ids)

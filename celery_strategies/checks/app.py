@@ -13,6 +13,7 @@ from celery_strategies.checks.registry import Finding, register
 from celery_strategies.execution.checkpointer import get_checkpoint_timeout, is_resumable
 from celery_strategies.execution.coroutines import has_async_function, is_awaited_by_worker
 from celery_strategies.execution.tasks import has_custom_strategy
+from celery_strategies.publishing.signatures import check_task
 from celery_strategies.settings import Settings
 
 #: Why each setting has no effect.
@@ -84,6 +85,7 @@ def check_checkpoints(app: Celery, settings: Settings, _: object) -> Iterator[Fi
 def check_code(app: Celery, settings: Settings, _: object) -> Iterator[Finding]:
     """Check an app's tasks, signal receivers and consumer class."""
     for task in app.tasks.values():
+        check_task(task)
         if has_custom_strategy(task):
             message = f"task {task.name} has its own Strategy and needs a stock worker. Its jobs stay queued for one"
             yield Finding.warning(

@@ -93,5 +93,5 @@ def check_stock_workers(queues: Collection[str], poll: Poll) -> Iterator[Finding
     for queue in queues:
         if names := ", ".join(sorted(name for name in stock if queue in stock[name])):
             message = f"fair share takes the backlog of {queue} away from the stock workers {truncate_line(names)}"
-            hint = "restart them with -P strategies"
+            hint = "restart them with -P strategies, or stop ours, roll back, and use --without-fair-share"
             yield Finding.warning("stock workers", message, hint, queue=queue)

@@ -152,17 +152,19 @@ def simulate(
     if slots is not None:
         if len(backlog) > 1:
             raise click.UsageError("--slots takes one file")
-        _print_replay(backlog[0], slots, settings, max_rows)
+        conf = context.app.conf
+        prefetch = max(0, conf.worker_prefetch_multiplier - bool(conf.task_acks_late))
+        _print_replay(backlog[0], slots, settings, prefetch, max_rows)
     elif click.get_current_context().get_parameter_source("max_rows") is ParameterSource.DEFAULT:
         _print_fetches(backlog, settings)
     else:
         raise click.UsageError("-n applies only to a file, which needs --slots")
 
 
-def _print_replay(path: str, slots: int, settings: Settings, max_rows: int) -> None:
+def _print_replay(path: str, slots: int, settings: Settings, prefetch: int, max_rows: int) -> None:
     """Print the waits of a log's tenants, with and without fair share."""
     with show_progress("Replaying"):
-        rows = compare_disciplines(read_log(path), slots, settings)
+        rows = compare_disciplines(read_log(path), slots, settings, prefetch)
     kind = settings.fair_share_by
     columns = {"recorded": "recorded", "fifo": "stock Celery", kind: f"fair share by {kind}"}
     columns = {name: title for name, title in columns.items() if name in rows[0].waits}

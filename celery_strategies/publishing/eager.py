@@ -20,6 +20,7 @@ from kombu.utils.functional import maybe_list
 
 from celery_strategies.publishing.errbacks import PARENT_OPTION
 from celery_strategies.publishing.sender import StrategiesSender, report_unused_block
+from celery_strategies.publishing.signatures import check_task
 from celery_strategies.publishing.tenant import Headers, get_header_specs
 from celery_strategies.publishing.validation import load_producer_settings
 from celery_strategies.settings import Settings
@@ -81,6 +82,7 @@ def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
 
     @wraps(apply)
     def apply_with_headers(task: Task, /, *args: object, **options: Any) -> object:
+        check_task(task)
         settings, current = (
             load_producer_settings(task.app.conf),
             _current_canvas.get() or _Canvas({}),

@@ -1,7 +1,8 @@
 """Refuse a ``key`` or ``cost`` function that no call of its task could work with.
 
 A decorator sees only the task's function, and not whether the task has ``bind=True``. So the check runs when the
-task's declarations are first read: as a worker starts, or at the first call of a unique task.
+task's declarations are first read: as a worker starts, or at the first call of a unique task. An eager call and
+``doctor`` run it too.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ import gzip
 import heapq
 import math
 import zlib
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
@@ -106,7 +106,11 @@ def _parse_row(row: Mapping[str, str | None], location: str) -> LoggedJob:
 
 
 def replay_log(
-    jobs: Sequence[LoggedJob], slots: int, discipline: Discipline, settings: Settings = DEFAULTS
+    jobs: Sequence[LoggedJob],
+    slots: int,
+    discipline: Discipline,
+    settings: Settings = DEFAULTS,
+    prefetch: int = 0,
 ) -> list[float]:
     """Simulate queues without priorities and limits until all of their jobs have run.
 
@@ -115,6 +119,7 @@ def replay_log(
         slots: The number of slots of all workers together. Each serves all queues.
         discipline: How a free slot chooses its job.
         settings: The strategy and the ranks, which "fifo" ignores.
+        prefetch: For "fifo", how many jobs the workers hold for each slot besides the running one.
 
     Returns:
         The seconds for which each job has waited.
@@ -124,6 +129,7 @@ def replay_log(
     queues = {name: FairQueue[int](by_time=discipline == "time") for name in lengths}
     running: list[tuple[float, int, Start]] = []
     waits, submitted, busy, name = [0.0] * len(jobs), 0, Counter[str](), None
+    fetched, capacity = deque[tuple[int, Start]](), slots * (1 + prefetch * (discipline == "fifo"))
     while submitted < len(jobs) or running:
         now = jobs[submitted].submitted_at if submitted < len(jobs) else math.inf
         if running and running[0][0] < now:
@@ -134,10 +140,12 @@ def replay_log(
             queues[job.queue].add(submitted, "" if discipline == "fifo" else job.tenant, job.weight)
             lengths[job.queue] += 1
             submitted += 1
-        while len(running) < slots and any(lengths.values()):
+        while len(running) + len(fetched) < capacity and any(lengths.values()):
             name = next(filter(lengths.get, order_queues(strategy, lengths, name, busy)))
-            number, start = queues[name].start()
+            fetched.append(queues[name].start())
             lengths[name], busy[name] = lengths[name] - 1, busy[name] + 1
+        while fetched and len(running) < slots:
+            number, start = fetched.popleft()
             waits[number] = now - jobs[number].submitted_at
             heapq.heappush(running, (now + jobs[number].run_time, number, start))
     return waits
@@ -178,7 +186,7 @@ class ReplayRow(NamedTuple):
 
 
 def compare_disciplines(
-    jobs: Sequence[LoggedJob], slots: int, settings: Settings = DEFAULTS
+    jobs: Sequence[LoggedJob], slots: int, settings: Settings = DEFAULTS, prefetch: int = 0
 ) -> list[ReplayRow]:
     """Replay a log as on stock Celery, and with both kinds of fair share. The arguments are as for ``replay_log``.
 
@@ -188,7 +196,7 @@ def compare_disciplines(
     """
     kinds: tuple[Discipline, ...] = ("fifo", "jobs", "time")
     waits: dict[str, list[float]] = {
-        kind: replay_log(jobs, slots, kind, settings) for kind in kinds
+        kind: replay_log(jobs, slots, kind, settings, prefetch) for kind in kinds
     }
     if len(recorded := [job.wait for job in jobs if job.wait is not None]) == len(jobs):
         waits["recorded"] = recorded

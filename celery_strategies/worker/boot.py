@@ -90,7 +90,7 @@ def _extend_banner(worker: WorkController, settings: Settings) -> None:
     lines = (
         "[strategies]",
         f".> strategy:   {get_strategy_name(settings.strategy)}",
-        f".> fair share: {'ON' if settings.fair_share else 'OFF'}",
+        f".> fair share: {'ON' if settings.fair_share and not settings.without_fair_share else 'OFF'}",
     )
     section, startup_info = "".join(f"{'':16}{line}\n" for line in lines), worker.startup_info
     worker.startup_info = lambda *args, **kwargs: startup_info(*args, **kwargs) + section

@@ -213,3 +213,20 @@ def test_times_are_in_seconds(clock, client, send, fake_worker):
         next(client.iter_audit_log()).time,
     ]
     assert times == pytest.approx([time.time()] * len(times), abs=600)
+
+
+def test_a_chord_without_a_root_job_is_cancelled_by_the_id_of_its_group(app, client):
+    work = app.tasks["work"].si
+    result = chord([work("a"), work("b")], work("body")).delay()
+    assert client.cancel(JobSelector(root_id=result.parent.id)).changed == 2
+    assert app.AsyncResult(result.id).ready()
+
+
+def test_the_last_step_of_a_cancelled_chain_is_revoked_while_the_first_runs(
+    app, client, fake_worker
+):
+    work = app.tasks["work"].si
+    result = (work("a").set(task_id="root") | work("b") | work("c")).delay()
+    fake_worker().fetch()
+    assert client.cancel(JobSelector(root_id="root")).running == 1
+    assert result.state == "REVOKED"

@@ -118,4 +118,6 @@ def test_the_strategy_chooses_among_the_queues_of_a_log(command, tmp_path, optio
     path = tmp_path / "log.csv"
     path.write_text("submit_s,tenant,run_s,queue\n" + "0,hog,60,\n" * 10 + "10,light,1,mail\n" * 3)
     row = command(f"simulate {path} --slots 2 {options}").splitlines()[-3]
-    assert re.findall(r"/ (\S+ \w+)", row) == ["110.0 s", wait]
+    assert re.findall(r"/ (\S+ \w+)", row) == ["5 min", wait], (
+        "a stock worker has prefetched the hog's jobs"
+    )

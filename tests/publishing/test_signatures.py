@@ -8,7 +8,14 @@ from functools import partial, wraps
 import pytest
 from celery import Celery, Task
 
-from celery_strategies import ImproperlyConfigured, debounce, limit, limits_concurrency, unique
+from celery_strategies import (
+    ImproperlyConfigured,
+    checks,
+    debounce,
+    limit,
+    limits_concurrency,
+    unique,
+)
 from celery_strategies.publishing import declarations
 from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE
 from celery_strategies.settings import Settings
@@ -140,3 +147,14 @@ def test_a_lazy_task_is_checked_when_it_is_first_used(monkeypatch, is_above):
     task = inner(outer(sync)) if is_above else outer(inner(sync))
     with pytest.raises(ImproperlyConfigured, match="task sync takes"):
         declarations.get_declaration(task, LIMITS_ATTRIBUTE)
+
+
+def test_an_eager_call_and_the_checks_notice_an_unfit_key(app):
+    @app.task(shared=False)
+    @limit(to=1, key=lambda account: account)
+    def sync(account, region): ...
+
+    with pytest.raises(ImproperlyConfigured, match="key of @limit"):
+        sync.apply(["acme", "eu"])
+    with pytest.raises(ImproperlyConfigured, match="key of @limit"):
+        checks.run("app", app, Settings(), {})

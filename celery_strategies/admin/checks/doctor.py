@@ -126,7 +126,12 @@ class Checker:
 
 def _check_workers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> list[Finding]:
     """Check the workers of one server, and the stock workers beside them."""
-    fair = [name for name, each in snapshot.queues.items() if each.has_tenants and each.consumers]
+    # Jobs stay sorted by tenant when fair share is turned off.
+    fair = [
+        name
+        for name, each in snapshot.queues.items()
+        if each.consumers and (each.has_tenants or any(part.tenant for part in each.subqueues))
+    ]
     return run("workers", store, snapshot, poll) + run("stock", fair, poll)
 
 
@@ -216,7 +221,8 @@ def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
     """Warn about workers whose settings differ from this app's, and about jobs without a tenant."""
     if settings.fair_share and queue.consumers and not queue.has_tenants:
         message = f"the workers of {queue.name} do not use fair share, but this app enables it"
-        yield Finding.warning("fair share", message, "restart them with the same settings")
+        hint = "once the queue has no stock workers, restart them with the same settings and no --without-fair-share"
+        yield Finding.warning("fair share", message, hint)
     expected = build_queue_options(kombu.Queue(queue.name), settings)
     if queue.consumers and _normalize_limits(expected) != _normalize_limits(queue.options):
         message = f"the workers of {queue.name} and this app have different strategies_limits"

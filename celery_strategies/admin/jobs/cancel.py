@@ -63,9 +63,11 @@ class Cancellation:
     def apply(self, jobs: Sequence[Job]) -> CancelResult:
         """Cancel jobs that a search has found. They may have moved or started since."""
         if self._selector.root_id:  # A job that runs to its end publishes the next steps.
-            self._store_revokes(
-                list({each for job in jobs for each in find_later_steps(self._app, job)})
-            )
+            later = list({each for job in jobs for each in find_later_steps(self._app, job)})
+            self._store_revokes(later, REVOKE_RETENTION[0])
+            # Only the first of them is ever published, and callers wait for the last.
+            for task_id in later:
+                self._app.backend.store_result(task_id, TaskRevokedError("cancelled"), REVOKED)
         task_ids = [job.id for job in jobs]
         self._store_revokes(task_ids)
         self._operation.audit(changed=len(task_ids))

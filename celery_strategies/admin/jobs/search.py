@@ -371,6 +371,7 @@ class StoreSearch:
         return Job(
             id=summary.task_id or DERIVED_ID_PREFIX + get_fingerprint(message.raw)[:12],
             root_id=str(summary.headers.get("root_id") or "") or summary.task_id,
+            group_id=str(summary.headers.get("group") or "") or None,
             task=summary.task,
             queue=queue,
             tenant=summary.get_tenant(self.get_tenant_header(queue)),
