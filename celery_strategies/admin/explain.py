@@ -87,8 +87,10 @@ def explain_outcome(app: Celery, task_id: str) -> Explanation:
     """Describe a job that is not in the broker by what the result backend has, or raise JobNotFoundError."""
     report = read_reports(app, [task_id]).get(task_id)
     if report is None or report.outcome is None:
-        cause = ("it has finished and has no stored result, is a later step of a workflow, "
-"was never published, or went to another broker")
+        cause = (
+            "it has finished and has no stored result, is a later step of a workflow, "
+            "was never published, or went to another broker"
+        )
         raise JobNotFoundError(
             f"job {task_id} not found: {cause if report else 'the result backend cannot be read'}"
         )

@@ -80,6 +80,7 @@ class RedisConnection:
         self._server_index = 0
         self._raw: AbstractConnection | None = None
         self._pending_replies = 0
+        self._used_at = 0.0
         self._lock = threading.Lock()
         #: Whether to resend once if an open connection turns out to be dead, as a rarely used one often is.
         self.retry_stale = False
@@ -150,6 +151,15 @@ class RedisConnection:
             self._raw.disconnect()
             self._raw = None
 
+    def close_if_idle(self, seconds: float) -> None:
+        """Disconnect if no call has begun for some time, and none is in progress."""
+        is_idle = self._raw is not None and time.monotonic() > self._used_at + seconds
+        if is_idle and self._lock.acquire(blocking=False):
+            try:
+                self.close()
+            finally:
+                self._lock.release()
+
     def _round_trip(self, commands: Sequence[Command]) -> list[Reply]:
         """Send commands, read all pending replies, and return the replies to these commands."""
         raw = self._send(commands)
@@ -179,7 +189,7 @@ class RedisConnection:
 
     def _send(self, commands: Sequence[Command]) -> AbstractConnection:
         """Write commands to the socket, connecting first if necessary, and return the connection used."""
-        data = pack_commands(commands)
+        data, self._used_at = pack_commands(commands), time.monotonic()
         if self._raw is None:
             self._server_index = self._connector.server_index
             try:

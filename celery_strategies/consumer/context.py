@@ -34,6 +34,8 @@ logger = logging.getLogger(__name__)
 
 #: Seconds between two runs of a background thread.
 BACKGROUND_INTERVAL = 0.1
+#: Seconds after which the main process closes its connection. It rarely needs one, and small hosted plans have few.
+IDLE_TIMEOUT = 2
 
 
 class SlotContext(SharedState):
@@ -136,6 +138,7 @@ class WorkerContext(SlotContext):
         self.sidecar.supervise()
         worker = self.table.worker
         if worker.sidecar_started or worker.stopped:
+            self.store.connection.close_if_idle(IDLE_TIMEOUT)
             return
         if self.table.has_idle_slot():
             self.slot_wakeup.notify()

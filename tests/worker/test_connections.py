@@ -7,7 +7,7 @@ import pytest
 from tests.support.waiting import wait_until
 
 #: Connections of a worker without gossip, not counting its slots.
-BASE_CONNECTIONS = 7
+BASE_CONNECTIONS = 6
 #: The most connections that the slots of one process share.
 MAX_POOL_SIZE = 32
 
@@ -44,7 +44,7 @@ def test_connection_count_matches_the_documentation(
 
     # The sidecar starts last, and briefly opens an extra connection, so wait for the lasting ones.
     wait_until(lambda: count_opened(min_age=2) >= connections, f"{connections} connections")
-    assert count_opened() == connections
+    wait_until(lambda: count_opened() == connections, "the main process has closed its idle one")
     worker.wait_for_ping()
     wait_until(lambda: count_opened() <= connections + 2, "a reply has added at most two")
     worker.close()
