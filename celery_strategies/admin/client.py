@@ -184,14 +184,11 @@ class Client:
             The intervals, oldest first, including those without usage. None begins before the queue's first
             job, and the last ends now. The list is empty if the queue has had no job for a week.
         """
-        length_ms, now = (
-            1000 * select_resolution(period).interval,
-            queries.get_time(self.store),
-        )
-        parts = defaultdict[int, list[UsageByTenant]](list)
+        length, now = select_resolution(period).interval, queries.get_time(self.store)
+        parts = defaultdict[float, list[UsageByTenant]](list)
         for each in self.store.partitions.get_mapped(queue):
-            for interval in get_usage(each, queue, round(1000 * now), period).intervals:
-                parts[interval.start_ms // length_ms].append(interval)
+            for interval in get_usage(each, queue, now, period).intervals:
+                parts[interval.start // length].append(interval)
         return [UsageByTenant.add_up(parts[number]) for number in sorted(parts)]
 
     @_connected

@@ -302,7 +302,7 @@ class _Collector:
         stopping_jobs = sum(each.has_failed for each in stopped)
         self._add_limit_backlogs(name, record.kombu_lists + subqueues)
         [limit] = self._collect_limits([LimitId.for_queue(name)], options)
-        counters, intervals = get_usage(self.store, name, round(1000 * self.now), usage_period)
+        counters, intervals = get_usage(self.store, name, self.now, usage_period)
         usage = UsageByTenant.add_up(intervals).keep_heaviest(MAX_USAGE_NAMES)
         tenants = self._collect_tenants(name, options, record, subqueues, usage)
 

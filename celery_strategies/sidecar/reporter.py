@@ -89,7 +89,5 @@ class UsageReporter:
             names = self._worker.control_log.options
             reports = {name: b"" for name in names if not is_broadcast_queue(name)}
         for queue, usage_by_name in tenants.items():
-            reports[queue] = encode_report(
-                UsageByTenant(0, round(1000 * ages[queue]), usage_by_name)
-            )
+            reports[queue] = encode_report(UsageByTenant(0, ages[queue], usage_by_name))
         return reports

@@ -69,11 +69,11 @@ class Charts:
             (each for each in RESOLUTIONS if each.retention >= now - start), RESOLUTIONS[-1]
         )
         cache = get_dashboard().cache(_read_history, finest.retention)
-        parts = defaultdict[int, list[UsageByTenant]](list)
+        parts = defaultdict[float, list[UsageByTenant]](list)
         for name, intervals in (cache.get() or {}).items():
             for each in intervals if queue in (None, name) else ():
-                if each.end_ms > 1000 * start and (end is None or each.start_ms < 1000 * end):
-                    parts[each.start_ms // 1000 // finest.interval].append(each)
+                if each.end > start and (end is None or each.start < end):
+                    parts[each.start // finest.interval].append(each)
         g.warning = g.warning or cache.error
         self.steps: list[UsageByTenant] = []
         for number in sorted(parts):
@@ -150,7 +150,7 @@ class Charts:
         if not self.steps or lines[0].measure(self.whole) is None:
             return None
         # Each step is drawn from its start to its end, so that one between two gaps is visible too.
-        times = [ms / 1000 for step in self.steps for ms in (step.start_ms, step.end_ms - 1)]
+        times = [time for step in self.steps for time in (step.start, round(step.end - 0.001, 3))]
         data = [
             {
                 "label": label,

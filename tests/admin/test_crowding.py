@@ -231,7 +231,7 @@ def test_only_the_wait_since_a_tenants_own_job_has_ended_counts(
     fleet.enqueue("bolt")
     fleet.clock.advance(60)
     used = {"bolt": Usage(59 if has_used_its_limit else 1)}
-    send_reports(store, "web1", 1, {"jobs": encode_report(UsageByTenant(0, 60_000, used))})
+    send_reports(store, "web1", 1, {"jobs": encode_report(UsageByTenant(0, 60, used))})
     assert fleet.worker.fetch(3, ack=fleet.running[3]).tenant == "coil"
     waits = [[each.waiters[0].seconds for each in fleet.find(after)] for after in (1, 4)]
     assert waits == ([[], [5]] if has_used_its_limit else [[61], [65]])

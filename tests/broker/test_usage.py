@@ -28,10 +28,10 @@ from celery_strategies.broker.usage.models import (
 from tests.broker.fleet import FAIR, Fleet
 
 
-def build_report(seconds_by_tenant, end_ms=0, length_ms=0):
+def build_report(seconds_by_tenant, end=0, length=0):
     """Return a report with one start for each tenant."""
     tenants = {name: Usage(seconds, 1) for name, seconds in seconds_by_tenant.items()}
-    return UsageByTenant(end_ms - length_ms, end_ms, tenants)
+    return UsageByTenant(end - length, end, tenants)
 
 
 def draw_light_tenants(random, count=40):
@@ -57,9 +57,7 @@ class Ledger:
         assert not self.store.connection.execute("LLEN", self.store.keys.usage("jobs")[1])
 
     def read(self, period=300):
-        return storage.get_usage(
-            self.store, "jobs", round(1000 * queries.get_time(self.store)), period
-        )
+        return storage.get_usage(self.store, "jobs", queries.get_time(self.store), period)
 
 
 @pytest.fixture
@@ -92,9 +90,9 @@ def test_a_newly_heavy_tenant_gets_counters_within_seconds_after_weeks_of_other_
     counters, steady = Counters(), {f"steady-{number}": 1 for number in range(60)}
     times = [*range(0, 21 * 86_400, 3600), *range(21 * 86_400, 21 * 86_400 + 900)]
     for previous, now in itertools.pairwise(times):
-        counters.add(build_report(dict.fromkeys(steady, now - previous), 1000 * now))
+        counters.add(build_report(dict.fromkeys(steady, now - previous), now))
     for second in range(1, 31):
-        counters.add(build_report({**steady, "whale": 60}, 1000 * (times[-1] + second)))
+        counters.add(build_report({**steady, "whale": 60}, times[-1] + second))
     figures = counters.figures
     assert len(figures.tenants) == MAX_COUNTED_TENANTS
     assert figures.tenants["whale"].slot_seconds >= 10 * 60  # It has taken at most 20 s.
@@ -104,17 +102,17 @@ def test_a_newly_heavy_tenant_gets_counters_within_seconds_after_weeks_of_other_
 def test_similar_tenants_do_not_take_each_others_counters():
     counters, random, ever_named = Counters(), Random(1), set()
     for second in range(1000):
-        counters.add(build_report(draw_light_tenants(random), 1000 * second))
+        counters.add(build_report(draw_light_tenants(random), second))
         ever_named.update(counters.figures.tenants)
     assert len(ever_named) == MAX_COUNTED_TENANTS
 
 
 def test_a_tenant_that_becomes_heavy_late_in_an_hour_is_named_in_that_hour():
     timeline, steady = Timeline(RESOLUTIONS[-1]), {f"steady-{number}": 1 for number in range(50)}
-    timeline.add(build_report(dict.fromkeys(steady, 3000), 3_000_000))
+    timeline.add(build_report(dict.fromkeys(steady, 3000), 3000))
     for second in range(3001, 3600):
-        timeline.add(build_report({**steady, "whale": 50}, 1000 * second))
-    [hour] = timeline.get_intervals(0, 3_599_999, 0)
+        timeline.add(build_report({**steady, "whale": 50}, second))
+    [hour] = timeline.get_intervals(0, 3599.999, 0)
     assert next(iter(hour.tenants)) == "whale"
     assert hour.total.slot_seconds == 50 * 3000 + 599 * 100
     assert 599 * 50 - hour.tenants["whale"].slot_seconds <= hour.total.slot_seconds / 51
@@ -173,7 +171,7 @@ def test_a_day_with_100_000_tenants_takes_bounded_memory_and_names_last_nights_w
 
 def test_a_late_report_is_spread_over_the_time_that_it_covers(ledger, clock):
     clock.advance(90 - clock.time() % 60)
-    ledger.send(build_report({"acme": 2 * 180}, length_ms=180_000))
+    ledger.send(build_report({"acme": 2 * 180}, length=180))
     intervals = ledger.read().intervals
     assert [each.get_mean_slots(each.total) for each in intervals] == pytest.approx([2] * 4)
     assert [each.total.starts for each in intervals] == [0, 0, 0, 1]
@@ -288,8 +286,8 @@ def test_the_ledgers_of_many_queues_on_a_small_server_keep_totals_and_fewer_name
     ("resolution", "names"), list(zip(RESOLUTIONS, (100, 21, 21), strict=True))
 )
 def test_older_intervals_keep_the_busiest_tasks_and_the_total(resolution, names):
-    timeline, now_ms = Timeline(resolution), 1000 * resolution.interval
+    timeline, now = Timeline(resolution), resolution.interval
     timeline.add(UsageByTenant(tasks={f"task{n}": Stats(succeeded=n) for n in range(1, 101)}))
-    ended, _ = Timeline.decode(resolution, timeline.encode(now_ms)).get_intervals(0, now_ms, 0)
+    ended, _ = Timeline.decode(resolution, timeline.encode(now)).get_intervals(0, now, 0)
     assert (len(ended.tasks), ended.tasks["task100"].succeeded) == (names, 100)
     assert Stats.add_up(ended.tasks.values()).succeeded == 5050

@@ -130,7 +130,7 @@ def report_slots(store: Store) -> Callable[..., None]:
 
     def report(seconds: int, slots: dict[str | None, float], queue: str = "jobs") -> None:
         tenants = {name: Usage(seconds * count) for name, count in slots.items()}
-        encoded = encode_report(UsageByTenant(0, 1000 * seconds, tenants))
+        encoded = encode_report(UsageByTenant(0, seconds, tenants))
         send_reports(store, "web1", next(numbers), {queue: encoded})
 
     return report

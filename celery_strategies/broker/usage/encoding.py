@@ -46,7 +46,7 @@ def decode_counts(hashes: Iterable[Sequence[str]]) -> UsageByTenant:
     outcomes, failures = (
         dict(zip(flat[::2], map(int, flat[1::2]), strict=True)) for flat in map(list, hashes)
     )
-    at_ms, others = outcomes.pop(COUNTED_AT_FIELD, 0), failures.pop(OTHER_TENANTS_FIELD, 0)
+    time, others = outcomes.pop(COUNTED_AT_FIELD, 0) / 1000, failures.pop(OTHER_TENANTS_FIELD, 0)
     tasks = defaultdict[str, Stats](Stats)
     for name, count in outcomes.items():
         kind, bucket, task = name.split(":", 2)
@@ -57,19 +57,19 @@ def decode_counts(hashes: Iterable[Sequence[str]]) -> UsageByTenant:
             if bucket:
                 tasks[task].runtimes.buckets[int(bucket)] += count
     tenants = {name or None: Usage(failures=count) for name, count in sorted(failures.items())}
-    return UsageByTenant(at_ms, at_ms, tenants, Usage(failures=others), dict(tasks))
+    return UsageByTenant(time, time, tenants, Usage(failures=others), dict(tasks))
 
 
 def encode_report(report: UsageByTenant) -> bytes:
     """Return a report with only its heaviest tenants by name. Of its period, only the length is kept."""
     heaviest = report.keep_heaviest(MAX_USAGE_NAMES)
-    return compress([report.end_ms - report.start_ms, *dump_period(heaviest, digits=6)])
+    return compress([report.seconds, *dump_period(heaviest, digits=6)])
 
 
-def decode_report(end_ms: int, encoded: bytes) -> UsageByTenant:
-    """Reverse :func:`encode_report`, for a report that Redis has received at *end_ms*."""
-    length_ms, *figures = decompress(encoded)
-    return load_period(end_ms - max(0, length_ms), end_ms, *figures)
+def decode_report(end: float, encoded: bytes) -> UsageByTenant:
+    """Reverse :func:`encode_report`, for a report that Redis has received at *end*."""
+    length, *figures = decompress(encoded)
+    return load_period(end - max(0, length), end, *figures)
 
 
 def dump_period(usage: UsageByTenant, digits: int | None = 3) -> list[Any]:
@@ -86,14 +86,14 @@ def dump_period(usage: UsageByTenant, digits: int | None = 3) -> list[Any]:
     return [tenants, dump_usage(usage.others, digits), tasks]
 
 
-def load_period(start_ms: int, end_ms: int, tenants: Any, others: Any, tasks: Any) -> UsageByTenant:
+def load_period(start: float, end: float, tenants: Any, others: Any, tasks: Any) -> UsageByTenant:
     """Reverse :func:`dump_period`."""
     by_tenant = {name: load_usage(values) for name, *values in tenants}
     by_task = {
         name: Stats(**dict(zip(COUNTERS, counts, strict=True)), runtimes=_load_histogram(*runtimes))
         for name, counts, *runtimes in tasks
     }
-    return UsageByTenant(start_ms, end_ms, by_tenant, load_usage(others), by_task)
+    return UsageByTenant(start, end, by_tenant, load_usage(others), by_task)
 
 
 def dump_usage(usage: Usage, digits: int | None = None) -> list[float]:

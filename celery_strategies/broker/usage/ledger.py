@@ -35,8 +35,8 @@ from celery_strategies.broker.usage.models import (
 
 #: How many tenants of a queue have counters of their own.
 MAX_COUNTED_TENANTS = 20
-#: The time after which a slot-second counts half in the choice of those tenants.
-HALF_LIFE_MS = 300_000
+#: The seconds after which a slot-second counts half in the choice of those tenants.
+HALF_LIFE = 300
 
 # A tenant takes the counters of another only if its score passes all of the next three thresholds. Otherwise 100,000
 # similar tenants would each get a short-lived time series.
@@ -93,22 +93,22 @@ class Counters:
     """
 
     figures: UsageCounters = field(default_factory=UsageCounters)
-    #: The scores, and the slot-seconds of all tenants. Both have decayed until ``updated_ms``.
+    #: The scores, and the slot-seconds of all tenants. Both have decayed until ``updated_at``.
     scores: Scores = field(default_factory=dict)
     recent_total: float = 0
-    updated_ms: int = 0
+    updated_at: float = 0
     #: When the first report began. None before that.
-    created_ms: int | None = None
+    created_at: float | None = None
 
     def add(self, report: UsageByTenant) -> None:
         """Count a report. Its heavy tenants first get counters of their own."""
-        if self.created_ms is None:
-            self.created_ms = report.start_ms
-        decay = 0.5 ** (max(0, report.end_ms - self.updated_ms) / HALF_LIFE_MS)
+        if self.created_at is None:
+            self.created_at = report.start
+        decay = 0.5 ** (max(0, report.end - self.updated_at) / HALF_LIFE)
         decayed = {name: decay * score for name, score in self.scores.items()}
         self.scores = _add_scores(decayed, report.tenants)
         self.recent_total = decay * self.recent_total + report.total.slot_seconds
-        self.updated_ms = max(self.updated_ms, report.end_ms)
+        self.updated_at = max(self.updated_at, report.end)
 
         figures = self.figures
         for name in report.tenants:
@@ -137,15 +137,15 @@ class Counters:
         parts = UsageByTenant(0, 0, self.figures.tenants, self.figures.others, self.figures.tasks)
         figures = [dump_usage(self.figures.total), dump_period(parts, digits=None)]
         scores = list(self.scores.items())
-        return compress([*figures, scores, self.recent_total, self.updated_ms, self.created_ms])
+        return compress([*figures, scores, self.recent_total, self.updated_at, self.created_at])
 
     @classmethod
     def decode(cls, encoded: bytes) -> Counters:
         """Reverse :meth:`encode`."""
-        total, rows, scores, recent_total, updated_ms, created_ms = decompress(encoded)
+        total, rows, scores, recent_total, updated_at, created_at = decompress(encoded)
         parts = load_period(0, 0, *rows)
         figures = UsageCounters(load_usage(total), parts.tenants, parts.others, parts.tasks)
-        return cls(figures, dict(scores), recent_total, updated_ms, created_ms)
+        return cls(figures, dict(scores), recent_total, updated_at, created_at)
 
 
 @dataclass
@@ -165,27 +165,27 @@ class Timeline:
 
         A report that an outage of Redis has delayed would otherwise show more slots in one minute than exist.
         """
-        *earlier, last = self._list_starts(report.start_ms, report.end_ms)
+        *earlier, last = self._list_starts(report.start, report.end)
         if not earlier:
             self._add_to_interval(last, report)
             return
-        for start_ms in (*earlier, last):
-            end_ms = min(report.end_ms, start_ms + 1000 * self.resolution.interval)
-            fraction = (end_ms - max(start_ms, report.start_ms)) / (1000 * report.seconds)
-            part = _take_part(report, fraction, has_counts=start_ms == last)
-            self._add_to_interval(start_ms, part)
+        for start in (*earlier, last):
+            end = min(report.end, start + self.resolution.interval)
+            fraction = (end - max(start, report.start)) / (report.end - report.start)
+            part = _take_part(report, fraction, has_counts=start == last)
+            self._add_to_interval(start, part)
 
-    def _list_starts(self, start_ms: int, end_ms: int) -> range:
+    def _list_starts(self, start: float, end: float) -> range:
         """Return the starts of the intervals that overlap a period, as far as they are kept at its end."""
-        length_ms = 1000 * self.resolution.interval
-        start_ms = max(start_ms, end_ms - 1000 * self.resolution.retention)
-        return range(start_ms - start_ms % length_ms, end_ms + 1, length_ms)
+        length = self.resolution.interval
+        start = max(start, end - self.resolution.retention)
+        return range(int(start // length) * length, int(end) + 1, length)
 
-    def _add_to_interval(self, start_ms: int, report: UsageByTenant) -> None:
+    def _add_to_interval(self, start: int, report: UsageByTenant) -> None:
         """Add a report to one interval, and move the tenants that no longer have a score to its ``others``."""
-        interval = self.intervals[start_ms] = self._get_interval(start_ms)
-        previous = self.scores.get(start_ms) or _add_scores({}, interval.tenants)
-        self.scores[start_ms] = scores = _add_scores(previous, report.tenants)
+        interval = self.intervals[start] = self._get_interval(start)
+        previous = self.scores.get(start) or _add_scores({}, interval.tenants)
+        self.scores[start] = scores = _add_scores(previous, report.tenants)
         for name, usage in report.tenants.items():
             interval.tenants.setdefault(name, Usage()).add(usage)
         interval.others.add(report.others)
@@ -193,29 +193,29 @@ class Timeline:
         for name in interval.tenants.keys() - scores.keys():
             interval.others.add(interval.tenants.pop(name))
 
-    def _get_interval(self, start_ms: int) -> UsageByTenant:
+    def _get_interval(self, start: int) -> UsageByTenant:
         """Return one interval, which may be empty."""
-        if row := self.ended_rows.pop(start_ms, None):
-            self.intervals[start_ms] = load_period(0, 0, *row)
-        return self.intervals.get(start_ms) or UsageByTenant()
+        if row := self.ended_rows.pop(start, None):
+            self.intervals[start] = load_period(0, 0, *row)
+        return self.intervals.get(start) or UsageByTenant()
 
-    def get_intervals(self, start_ms: int, now_ms: int, created_ms: int) -> list[UsageByTenant]:
+    def get_intervals(self, start: float, now: float, created_at: float) -> list[UsageByTenant]:
         """Return all intervals that overlap a period, oldest first. None begins before the ledger or ends after now."""
         found = []
-        for each_ms in self._list_starts(min(now_ms, max(start_ms, created_ms)), now_ms):
-            usage = self._get_interval(each_ms)
-            end_ms = min(now_ms, each_ms + 1000 * self.resolution.interval)
-            begin_ms = min(end_ms, max(each_ms, created_ms))
-            interval = replace(usage, start_ms=begin_ms, end_ms=end_ms)
+        for each in self._list_starts(min(now, max(start, created_at)), now):
+            usage = self._get_interval(each)
+            end = min(now, each + self.resolution.interval)
+            begin = min(end, max(each, created_at))
+            interval = replace(usage, start=begin, end=end)
             found.append(interval.keep_heaviest(MAX_USAGE_NAMES))
         return found
 
-    def limit_names(self, names: int, now_ms: int) -> None:
+    def limit_names(self, names: int, now: float) -> None:
         """Keep at most this many tenants and tasks by name in each interval that has ended."""
-        *ended, _ = self._list_starts(0, now_ms)
-        for start_ms in ended:
-            if start_ms in self.ended_rows or start_ms in self.intervals:
-                self.intervals[start_ms] = self._shrink(self._get_interval(start_ms), names)
+        *ended, _ = self._list_starts(0, now)
+        for start in ended:
+            if start in self.ended_rows or start in self.intervals:
+                self.intervals[start] = self._shrink(self._get_interval(start), names)
 
     def _shrink(self, interval: UsageByTenant, names: int) -> UsageByTenant:
         """Sum all but the heaviest tenants and the busiest tasks. Recent figures exist for every task."""
@@ -225,16 +225,16 @@ class Timeline:
             tasks[OTHER_TASKS] = Stats.add_up(map(tasks.pop, ranked[names:]))
         return replace(interval.keep_heaviest(names), tasks=tasks)
 
-    def encode(self, now_ms: int) -> bytes:
+    def encode(self, now: float) -> bytes:
         """Return the form in which Redis stores the timeline, without the intervals and names that are not kept."""
-        *ended, current = self._list_starts(0, now_ms)
+        *ended, current = self._list_starts(0, now)
         rows: list[list[Any]] = []
-        for start_ms in ended:
-            if row := self.ended_rows.get(start_ms):
-                rows.append([start_ms, None, *row])
-            elif interval := self.intervals.get(start_ms):
+        for start in ended:
+            if row := self.ended_rows.get(start):
+                rows.append([start, None, *row])
+            elif interval := self.intervals.get(start):
                 heaviest = self._shrink(interval, self.resolution.names)
-                rows.append([start_ms, None, *dump_period(heaviest)])
+                rows.append([start, None, *dump_period(heaviest)])
         scores = [(name, round(score, 3)) for name, score in self.scores.get(current, {}).items()]
         rows.append([current, scores, *dump_period(self._get_interval(current))])
         return compress(rows)
@@ -243,12 +243,12 @@ class Timeline:
     def decode(cls, resolution: Resolution, encoded: bytes) -> Timeline:
         """Reverse :meth:`encode`."""
         timeline = cls(resolution)
-        for start_ms, scores, *row in decompress(encoded):
+        for start, scores, *row in decompress(encoded):
             if scores is None:
-                timeline.ended_rows[start_ms] = row
+                timeline.ended_rows[start] = row
             else:
-                timeline.intervals[start_ms] = load_period(0, 0, *row)
-                timeline.scores[start_ms] = dict(scores)
+                timeline.intervals[start] = load_period(0, 0, *row)
+                timeline.scores[start] = dict(scores)
         return timeline
 
 

@@ -210,9 +210,9 @@ class UsageByTenant:
     it was not among the heaviest.
     """
 
-    #: Unix times in milliseconds, by the Redis clock.
-    start_ms: int = 0
-    end_ms: int = 0
+    #: Unix times, by the Redis clock.
+    start: float = 0
+    end: float = 0
     #: Heaviest first. None stands for the jobs without a tenant, and so for all jobs of a queue without tenants.
     tenants: dict[str | None, Usage] = field(default_factory=dict)
     others: Usage = field(default_factory=Usage)
@@ -223,10 +223,10 @@ class UsageByTenant:
     def add_up(cls, parts: Iterable[UsageByTenant]) -> UsageByTenant:
         """Return the total of several periods or queues, from the earliest start to the latest end."""
         parts = list(parts)
-        periods = [part for part in parts if part.end_ms > part.start_ms] or parts
+        periods = [part for part in parts if part.end > part.start] or parts
         return cls(
-            min((part.start_ms for part in periods), default=0),
-            max((part.end_ms for part in periods), default=0),
+            min((part.start for part in periods), default=0),
+            max((part.end for part in periods), default=0),
             add_up_by_name(part.tenants for part in parts),
             Usage.add_up(part.others for part in parts),
             add_up_tasks(part.tasks for part in parts),
@@ -238,14 +238,9 @@ class UsageByTenant:
         return Usage.add_up([*self.tenants.values(), self.others])
 
     @property
-    def start(self) -> float:
-        """The beginning of the period, as a Unix time."""
-        return self.start_ms / 1000
-
-    @property
     def seconds(self) -> float:
         """The length of the period."""
-        return (self.end_ms - self.start_ms) / 1000
+        return round(self.end - self.start, 3)
 
     def get_mean_slots(self, usage: Usage) -> float:
         """Return how many slots a part of this usage has occupied on average. 90 slot-seconds in a minute are 1.5."""

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from celery_strategies.broker.batching import execute_batched
 from celery_strategies.broker.connection import Command
+from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.usage.encoding import decode_counts, decode_report
 from celery_strategies.broker.usage.ledger import (
@@ -100,11 +101,10 @@ def fold_reports(store: Store, queue: str) -> Iterator[None]:
     for report in ledger.reports:
         ledger.add(report)
         yield
-    seconds, microseconds = map(int, store.connection.execute("TIME"))
-    now_ms = 1000 * seconds + microseconds // 1000
+    now = get_time(store)
     encoded: dict[str | int, bytes] = {"counters": ledger.counters.encode()}
     for timeline in ledger.timelines:
-        encoded[timeline.resolution.interval] = timeline.encode(now_ms)
+        encoded[timeline.resolution.interval] = timeline.encode(now)
         yield
     if sum(map(len, encoded.values())) > SMALL_LEDGER_BYTES:
         max_bytes = _get_allowance(store)
@@ -112,8 +112,8 @@ def fold_reports(store: Store, queue: str) -> Iterator[None]:
             if sum(map(len, encoded.values())) <= max_bytes:
                 break
             for timeline in ledger.timelines:
-                timeline.limit_names(names, now_ms)
-                encoded[timeline.resolution.interval] = timeline.encode(now_ms)
+                timeline.limit_names(names, now)
+                encoded[timeline.resolution.interval] = timeline.encode(now)
                 yield
     fields = (each for pair in encoded.items() for each in pair)
     store.run_script("fold_usage", queue, ledger.version, ledger.report_count, *fields)
@@ -128,7 +128,7 @@ def _get_allowance(store: Store) -> float:
     return max(MIN_LEDGER_BYTES, LEDGER_SHARE * (maxmemory or 0)) / (queue_count or 1)
 
 
-def get_usage(store: Store, queue: str, now_ms: int, period: float) -> UsageRecord:
+def get_usage(store: Store, queue: str, now: float, period: float) -> UsageRecord:
     """Read a queue's counters, and the intervals that overlap the last *period* seconds.
 
     Raises:
@@ -138,10 +138,9 @@ def get_usage(store: Store, queue: str, now_ms: int, period: float) -> UsageReco
     for report in ledger.reports:
         ledger.add(report)
     counters, [timeline] = ledger.counters, ledger.timelines
-    if counters.created_ms is None:
+    if counters.created_at is None:
         return UsageRecord(counters.figures, [])
-    start_ms = now_ms - round(1000 * period)
-    intervals = timeline.get_intervals(start_ms, now_ms, counters.created_ms)
+    intervals = timeline.get_intervals(now - period, now, counters.created_at)
     return UsageRecord(counters.figures, intervals)
 
 
@@ -194,4 +193,4 @@ def _parse_entry(entry: bytes) -> list[UsageByTenant]:
     """Return the reports in an element of the list. See ``lua/fair_share/report_usage.lua``."""
     time_ms, counts, report = entry.split(b"\n", 2)
     reports = [decode_counts(json.loads(counts.decode(errors="replace")))] if counts else []
-    return [*reports, decode_report(int(time_ms), report)] if report else reports
+    return [*reports, decode_report(int(time_ms) / 1000, report)] if report else reports
