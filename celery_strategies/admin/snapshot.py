@@ -449,25 +449,13 @@ class Snapshot:
         """
         return list(self.queues.values()) if name is None else [self.get_queue(name)]
 
-    def find_tenants(self, queue_name: str | None = None) -> list[tuple[Queue, TenantState]]:
-        """Return tenants with their queues: paused ones first, then those with the most queued and running jobs.
+    def select_tenant_queues(self, name: str | None = None) -> list[Queue]:
+        """Return those results of :meth:`select_queues` that have tenants.
 
         Args:
-            queue_name: Include only this queue.
+            name: A queue name, or None.
         """
-        pairs = [
-            (queue, tenant)
-            for queue in self.select_queues(queue_name)
-            if queue.has_tenants
-            for tenant in queue.tenants.values()
-        ]
-        return sorted(
-            pairs,
-            key=lambda pair: (
-                not pair[1].limit.paused_until,
-                -pair[1].backlog - pair[1].running,
-            ),
-        )
+        return [queue for queue in self.select_queues(name) if queue.has_tenants]
 
     def get_limits(self, queue: Queue, job_list: JobList) -> list[Limit]:
         """Return the queue, tenant and task limits that are known to apply to the jobs of a list.

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import fields
+from collections.abc import Callable
 
 import click
 
-from celery_strategies.admin import MAX_PERIOD, Client, Usage, UsageByTenant
+from celery_strategies.admin import Client, Usage, UsageByTenant
 from celery_strategies.admin.checks.crowding import find_crowding
 from celery_strategies.admin.formatting import (
     OTHERS,
@@ -21,7 +21,8 @@ from celery_strategies.admin.formatting import (
     format_tenant,
     format_time,
 )
-from celery_strategies.admin.snapshot import Queue, TenantState
+from celery_strategies.admin.snapshot import TenantState
+from celery_strategies.admin.tenants import TenantRow, build_rows
 from celery_strategies.cli.options import (
     Duration,
     format_example,
@@ -31,6 +32,8 @@ from celery_strategies.cli.options import (
     pass_client,
 )
 from celery_strategies.cli.output import Cell, print_json, print_line, print_table
+
+STATES = ("waiting", "throttled", "paused", "running")
 
 
 @click.command(epilog=format_example("tenants --queue reports --last 2h"))
@@ -50,21 +53,28 @@ def tenants(
     client: Client, period: float, max_rows: int, as_json: bool, queue_name: str | None = None
 ) -> None:
     """Show the job counts and the usage of each tenant, in all queues or in one."""
-    if not 0 < period <= MAX_PERIOD:
-        raise click.BadParameter("must be more than 0s and at most 24h", param_hint="--last")
     snapshot = client.get_snapshot(period)
-    queues = [queue for queue in snapshot.select_queues(queue_name) if queue.has_tenants]
+    queues = snapshot.select_tenant_queues(queue_name)
+    usage = UsageByTenant.add_up(queue.usage for queue in queues)
+    rows = build_rows(queues, usage)
+    rows.sort(key=lambda row: (not _format_by_queue(row, _format_pause), -row.count("backlog")))
     if as_json:
-        print_json({queue.name: _describe_tenants(queue) for queue in queues})
+        others = [] if usage.others.is_empty else [TenantRow(OTHERS, usage.others, {})]
+        print_json([_describe_tenant(row, usage) for row in rows + others])
         return
     if not queues:
         click.echo("No tenants: start a worker with the setting strategies_fair_share.")
-    for index, queue in enumerate(queues):
-        if index:
-            click.echo()
-        _print_jobs(queue, max_rows)
-        if not queue.usage.total.is_empty:
-            _print_usage(queue.name, queue.usage, max_rows)
+        return
+    scope = format_count(len(queues), "queue") if queues[1:] else queues[0].name
+    title = f"{scope}: {format_count(len(rows), 'tenant')}"
+    if unclassified := sum(queue.unclassified for queue in queues):
+        title += f", and {format_count(unclassified)} not yet classified by tenant"
+    print_line(title)
+    if rows:
+        headers = ("tenant", *STATES, "latency", "weight", "limit", "")
+        print_table(headers, list(map(_format_jobs, rows)), max_rows)
+    if not usage.total.is_empty:
+        _print_usage(scope, usage, max_rows)
     for crowding in find_crowding(snapshot):
         if queue_name in (None, crowding.queue, *(waiter.queue for waiter in crowding.waiters)):
             click.echo()
@@ -72,23 +82,20 @@ def tenants(
             print_line(f"  -> {format_command(crowding.hint, get_app_option())}")
 
 
-def _describe_tenants(queue: Queue) -> list[dict[str, object]]:
-    """Return a queue's tenants for JSON. If some usage has no name, a last entry has that and nothing else."""
-    usage, names = queue.usage, [*(each.name for each in fields(TenantState)), "limit"]
-    entries = [
-        {name: getattr(tenant, name) for name in names}
-        | {"usage": tenant.usage and _describe_usage(usage, tenant.usage)}
-        for tenant in queue.tenants.values()
-    ]
-    if not usage.others.is_empty:
-        counts = dict.fromkeys(("waiting", "throttled", "paused", "running"), 0)
-        others = {"name": OTHERS, "usage": _describe_usage(usage, usage.others)}
-        entries.append({**dict.fromkeys(names), **counts, **others})
-    return entries
+def _describe_tenant(row: TenantRow, whole: UsageByTenant) -> dict[str, object]:
+    """Return a tenant as JSON data."""
+    return {
+        "name": row.name,
+        **{state: row.count(state) for state in STATES},
+        "latency": row.wait,
+        "weight": {queue: each.weight for queue, each in row.queues.items()},
+        "limit": {queue: each.limit for queue, each in row.queues.items()},
+        "usage": row.usage and _describe_usage(whole, row.usage),
+    }
 
 
 def _describe_usage(whole: UsageByTenant, usage: Usage) -> dict[str, object]:
-    """Return the figures of one part of a queue's usage. Times are in seconds."""
+    """Return the figures of one part of the usage. Times are in seconds."""
     return {
         "period": whole.seconds,
         "slot_seconds": round(usage.slot_seconds, 6),
@@ -101,11 +108,11 @@ def _describe_usage(whole: UsageByTenant, usage: Usage) -> dict[str, object]:
     }
 
 
-def _print_usage(queue: str, whole: UsageByTenant, max_rows: int) -> None:
-    """Print the table of a queue's usage, heaviest tenant first. The rows that do not fit are summed."""
+def _print_usage(scope: str, whole: UsageByTenant, max_rows: int) -> None:
+    """Print the table of usage, heaviest tenant first. The rows that do not fit are summed."""
     click.echo()
     print_line(
-        f"Usage of {queue} since {format_time(whole.start)} ({format_duration(whole.seconds)})"
+        f"Usage of {scope} since {format_time(whole.start)} ({format_duration(whole.seconds)})"
     )
     shown = whole.keep_heaviest(max_rows or len(whole.tenants))
     parts = [(format_tenant(name), usage) for name, usage in shown.tenants.items()]
@@ -128,36 +135,25 @@ def _print_usage(queue: str, whole: UsageByTenant, max_rows: int) -> None:
     print_table((*headers, "p50 wait", "p95 wait"), rows)
 
 
-def _print_jobs(queue: Queue, max_rows: int) -> None:
-    """Print the table of a queue's tenants with their jobs."""
-    title = f"{queue.name}: {format_count(len(queue.tenants), 'tenant')}"
-    if queue.unclassified:
-        title += f", and {format_count(queue.unclassified)} not yet classified by tenant"
-    print_line(title)
-    rows = [
-        (
-            format_tenant(tenant.name),
-            tenant.waiting,
-            tenant.throttled,
-            tenant.paused,
-            tenant.running,
-            format_latency(tenant.latency),
-            f"{tenant.weight:g}",
-            format_concurrency(tenant.limit),
-            format_pause(tenant.limit.paused_until) if tenant.limit.paused_until else None,
-        )
-        for tenant in queue.tenants.values()
-    ]
-    headers = (
-        "tenant",
-        "waiting",
-        "throttled",
-        "paused",
-        "running",
-        "latency",
-        "weight",
-        "limit",
-        "",
+def _format_jobs(row: TenantRow) -> tuple[Cell, ...]:
+    """Return a tenant's cells in the table of jobs."""
+    return (
+        format_tenant(row.name),
+        *map(row.count, STATES),
+        format_latency(row.wait),
+        _format_by_queue(row, lambda each: f"{each.weight:g}"),
+        _format_by_queue(row, lambda each: format_concurrency(each.limit)),
+        _format_by_queue(row, _format_pause),
     )
-    if rows:
-        print_table(headers, rows, max_rows)
+
+
+def _format_pause(tenant: TenantState) -> str | None:
+    return format_pause(until) if (until := tenant.limit.paused_until) else None
+
+
+def _format_by_queue(row: TenantRow, describe: Callable[[TenantState], str | None]) -> str | None:
+    """Return what holds in all of a tenant's queues, or else a list such as ``2 in mail, 1 in reports``."""
+    texts = {queue: describe(each) for queue, each in row.queues.items()}
+    if len(distinct := set(texts.values())) == 1:
+        return distinct.pop()
+    return ", ".join(f"{text} in {queue}" for queue, text in texts.items() if text)

@@ -90,10 +90,6 @@ class Charts:
         throughput = _get_rate(task, "attempts", self.whole) if self.steps else None
         return Activity(stats, stats, throughput)
 
-    def get_usage(self, tenant: str | None) -> Usage | None:
-        """Return a tenant's usage in the range. None if it had no jobs, or was not among those kept by name."""
-        return self.whole.tenants.get(shorten_name(tenant))
-
     @cached_property
     def colors(self) -> dict[str, int]:
         """The tenants that the chart names, heaviest first. A colour follows from the name, unless it is taken."""

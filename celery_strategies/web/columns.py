@@ -6,8 +6,8 @@ from operator import attrgetter, methodcaller
 
 from celery_strategies.admin import FailureGroup, JobState, Limit, Worker
 from celery_strategies.admin.snapshot import Latency, Queue, Task, TenantState
+from celery_strategies.admin.tenants import TenantRow
 from celery_strategies.web.tables import Column
-from celery_strategies.web.tenants import TenantRow
 
 DEFINITIONS = {
     "waiting": "Queued jobs that are not throttled or paused. The limit of their queue or tenant may still delay them.",

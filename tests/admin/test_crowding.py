@@ -16,6 +16,7 @@ from celery_strategies.admin.checks.crowding import check_crowding, find_crowdin
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.snapshot import Partition
+from celery_strategies.admin.tenants import TenantRow
 from celery_strategies.broker.models import (
     INDEFINITELY,
     LimitId,
@@ -29,7 +30,6 @@ from celery_strategies.broker.usage.models import Usage, UsageByTenant
 from celery_strategies.broker.usage.storage import send_reports
 from celery_strategies.cli import strategies
 from celery_strategies.settings import LimitRule
-from celery_strategies.web.tenants import TenantRow
 
 TENANTS = QueueOptions(tenant_header="fair_key", weight_header="fair_weight")
 

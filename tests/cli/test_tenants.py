@@ -43,8 +43,10 @@ def test_tenants_are_sorted_by_backlog_and_show_their_overrides(command, send, s
 
     command("limit --queue jobs --tenant acme --reset")
     command("weight --queue jobs --tenant zed --reset")
-    found = json.loads(command("tenants --queue jobs --json"))["jobs"]
-    assert [(tenant["weight"], tenant["limit"]["concurrency"]) for tenant in found] == [
+    found = json.loads(command("tenants --queue jobs --json"))
+    assert [
+        (tenant["weight"]["jobs"], tenant["limit"]["jobs"]["concurrency"]) for tenant in found
+    ] == [
         (1, 7),
         (2, 7),
     ]
@@ -74,9 +76,7 @@ def test_a_tenant_that_crowds_out_others_is_named_with_the_remedy(
     send("e", tenant="minnow")
     store.classify("test", QueueSpec("jobs"))
     clock.advance(5)
-    assert command("tenants").splitlines()[-5:] == [
-        "",
-        "mail: 0 tenants",
+    assert command("tenants").splitlines()[-3:] == [
         "",
         "whale holds 4 of 4 slots in jobs, while minnow has waited 5.0 s",
         "  -> celery strategies limit --queue jobs --tenant whale --to 75%",
@@ -106,14 +106,14 @@ def test_usage_is_listed_heaviest_first_for_the_chosen_period(command, send, mak
     assert command("tenants -n 1").splitlines()[-1].startswith("(others) ")
     clock.advance(3600)
     assert "whale" not in command("tenants")
-    whale, minnow = json.loads(command("tenants --last 2h --json"))["jobs"]
+    whale, minnow = json.loads(command("tenants --last 2h --json"))
     assert (whale["name"], whale["usage"]["slot_seconds"], whale["usage"]["share"]) == (
         "whale",
         45,
         1,
     )
     assert (minnow["usage"]["failures"], minnow["usage"]["p50_wait"]) == (2, 45)
-    assert "at most 24h" in command("tenants --last 2d", exit_code=2)
+    assert "at most 24 h" in command("tenants --last 2d", exit_code=2)
 
 
 def test_the_json_of_many_tenants_adds_up(command, send, make_worker):
@@ -121,6 +121,23 @@ def test_the_json_of_many_tenants_adds_up(command, send, make_worker):
     for number in range(55):
         send("a", tenant=f"t{number}")
     worker.drain()
-    *named, others = json.loads(command("tenants --json"))["jobs"]
+    *named, others = json.loads(command("tenants --json"))
     assert (len(named), others["name"], others["usage"]["starts"]) == (50, "(others)", 5)
     assert others.keys() == named[0].keys()
+
+
+def test_a_tenant_is_one_row_whatever_its_queues(command, send, make_worker):
+    worker = make_worker("jobs,mail", strategies_fair_share=True)
+    for queue in ("jobs", "mail"):
+        send("a", queue, tenant="acme")
+    worker.drain()
+    command("pause --queue mail --tenant acme")
+    command("weight --queue mail --tenant acme --to 2")
+    send("b c", "mail", tenant="acme")
+    worker.drain()
+    title, _, jobs, _, _, _, usage = command("tenants").splitlines()
+    assert title == "2 queues: 1 tenant"
+    assert re.match(r"acme +0 +0 +2 +0 .* 1 in jobs, 2 in mail +paused indefinitely in mail", jobs)
+    assert usage.startswith("acme ")
+    [acme] = json.loads(command("tenants --json"))
+    assert (acme["paused"], acme["usage"]["starts"]) == (2, 2)

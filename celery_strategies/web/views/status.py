@@ -7,15 +7,15 @@ from dataclasses import replace
 
 from flask import Blueprint, Response, abort, request
 
-from celery_strategies.admin import FailureGroup, JobSelector, JobState, Snapshot
+from celery_strategies.admin import FailureGroup, JobSelector, JobState
 from celery_strategies.admin.latency import get_oldest
-from celery_strategies.admin.snapshot import Queue, Task
+from celery_strategies.admin.snapshot import Task
+from celery_strategies.admin.tenants import build_rows, build_summary
 from celery_strategies.web import columns
 from celery_strategies.web.charts import Charts
 from celery_strategies.web.context import Dashboard, get_dashboard, get_snapshot
 from celery_strategies.web.rendering import render
 from celery_strategies.web.tables import Table, build_table
-from celery_strategies.web.tenants import build_summary
 
 blueprint = Blueprint("status", __name__)
 
@@ -29,9 +29,10 @@ def overview() -> Response:
     # Groups are not customers, and each runs only one job at a time.
     has_tenants = any(queue.has_tenants and not queue.options.ordered for queue in queues)
     charts = Charts(snapshot)
+    tenants = build_rows(snapshot.select_tenant_queues(), charts.whole) if has_tenants else []
     return render(
         "overview.html",
-        tenants=build_summary(snapshot, charts) if has_tenants else None,
+        tenants=build_summary(tenants, charts.colors) if has_tenants else None,
         counts={state.value: sum(queue.counts[state] for queue in queues) for state in JobState},
         latency=get_oldest(queue.latency for queue in queues),
         workers=workers,
@@ -57,18 +58,19 @@ def list_queues() -> Response:
 @blueprint.get("/queue")
 def show_queue() -> Response:
     """Show one queue, with its own tenants and tasks."""
-    snapshot = get_snapshot()
-    queue = _get_queue(snapshot, request.args["name"])
+    snapshot, name = get_snapshot(), request.args["name"]
+    queue = snapshot.queues.get(name) or abort(404, f"There is no queue {name}.")
     tasks = [
         replace(snapshot.tasks[name], activity=activity)
         for name, activity in queue.activity_by_task.items()
     ]
+    tenants = sorted(queue.tenants.values(), key=lambda tenant: -tenant.running)
     return render(
         "queue.html",
         queue=queue,
         charts=Charts(snapshot, queue.name),
         tenants=build_table(
-            sorted(snapshot.find_tenants(queue.name), key=lambda row: -row[1].running),
+            [(queue, tenant) for tenant in tenants if queue.has_tenants],
             columns.TENANT_COLUMNS,
             is_paused=lambda row: row[1].limit.paused_until,
             prefix="tenants_",
@@ -135,11 +137,6 @@ def _group_failures(dashboard: Dashboard, queue: str | None) -> Sequence[Failure
     """Read every failed job of a queue, or of all."""
     selector = JobSelector(queue=queue) if queue else JobSelector()
     return dashboard.reader.group_failures(selector)
-
-
-def _get_queue(snapshot: Snapshot, name: str) -> Queue:
-    """Return a queue, or abort with 404."""
-    return snapshot.queues.get(name) or abort(404, f"There is no queue {name}.")
 
 
 def _build_task_table(tasks: Iterable[Task], prefix: str = "") -> Table[Task]:

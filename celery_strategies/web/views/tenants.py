@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from flask import Blueprint, Response, request
 
+from celery_strategies.admin import shorten_name
 from celery_strategies.admin.checks.crowding import check_crowding, find_crowding
+from celery_strategies.admin.tenants import TenantRow, build_rows
 from celery_strategies.web import columns
 from celery_strategies.web.charts import Charts
 from celery_strategies.web.context import get_snapshot
 from celery_strategies.web.rendering import render
 from celery_strategies.web.tables import build_table
-from celery_strategies.web.tenants import TenantRow, build_rows
 
 blueprint = Blueprint("tenants", __name__)
 
@@ -22,9 +23,9 @@ DEFAULT_CHART_PERIOD = "2 h"
 def list_tenants() -> Response:
     """List the tenants of all queues, or of ``queue``, by their slot time."""
     snapshot, name = get_snapshot(), request.args.get("queue") or None
-    queues = [queue for queue in snapshot.select_queues(name) if queue.has_tenants]
+    queues = snapshot.select_tenant_queues(name)
     charts = Charts(snapshot, name, DEFAULT_CHART_PERIOD)
-    table = build_table(build_rows(snapshot, charts, name), columns.USAGE_COLUMNS)
+    table = build_table(build_rows(queues, charts.whole), columns.USAGE_COLUMNS)
     crowding = {each.tenant for each in find_crowding(snapshot)}
     return render("tenants.html", table=table, queues=queues, charts=charts, crowding=crowding)
 
@@ -34,8 +35,8 @@ def show_tenant() -> Response:
     """Show one tenant in all queues. The snapshot lacks a tenant without jobs, which can be paused all the same."""
     snapshot, name = get_snapshot(), request.args["name"]
     charts = Charts(snapshot, default=DEFAULT_CHART_PERIOD)
-    queues = [queue for queue in snapshot.queues.values() if queue.has_tenants]
+    queues = snapshot.select_tenant_queues()
     live = {queue.name: queue.tenants[name] for queue in queues if name in queue.tenants}
-    row = TenantRow(name, charts.get_usage(name), live)
+    row = TenantRow(name, charts.whole.tenants.get(shorten_name(name)), live)
     findings = [each for each in check_crowding(snapshot) if each.target.get("tenant") == name]
     return render("tenant.html", queues=queues, row=row, charts=charts, findings=findings)

@@ -1,15 +1,15 @@
-"""One row for each tenant, whatever its queues."""
+"""One row for each tenant, whatever its queues, for the ``tenants`` command and the dashboard."""
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from heapq import nlargest
 
-from celery_strategies.admin import Snapshot, Usage, shorten_name
 from celery_strategies.admin.latency import get_oldest
-from celery_strategies.admin.snapshot import Latency, TenantState
-from celery_strategies.web.charts import Charts
+from celery_strategies.admin.snapshot import Latency, Queue, TenantState
+from celery_strategies.broker.usage.models import Usage, UsageByTenant, shorten_name
 
 #: The overview lists this many tenants: those of its chart, and others for their waits.
 MAX_LISTED = 7
@@ -40,21 +40,22 @@ class TenantRow:
         return -used, -self.count("running"), -self.count("backlog"), self.name or ""
 
 
-def build_rows(snapshot: Snapshot, charts: Charts, queue: str | None = None) -> list[TenantRow]:
+def build_rows(queues: Iterable[Queue], usage: UsageByTenant) -> list[TenantRow]:
     """Return the tenants that have usage or jobs, heaviest first."""
     live = defaultdict[str | None, dict[str, TenantState]](dict)
-    for each, tenant in snapshot.find_tenants(queue):
-        live[tenant.name][each.name] = tenant
+    for queue in queues:
+        for name, tenant in queue.tenants.items():
+            live[name][queue.name] = tenant
     # The statistics shorten long names. A tenant that has jobs is listed under its whole name.
-    names = [*live, *charts.whole.tenants.keys() - set(map(shorten_name, live))]
-    rows = [TenantRow(name, charts.get_usage(name), live[name]) for name in names]
+    names = [*live, *usage.tenants.keys() - set(map(shorten_name, live))]
+    rows = [TenantRow(name, usage.tenants.get(shorten_name(name)), live[name]) for name in names]
     return sorted(rows, key=lambda row: row.sort_key)
 
 
-def build_summary(snapshot: Snapshot, charts: Charts) -> list[TenantRow]:
-    """Return the few tenants that use most or wait longest."""
-    rows = [row for row in build_rows(snapshot, charts) if row.name]
-    chosen = [row for row in rows if row.name in charts.colors]
+def build_summary(rows: list[TenantRow], charted: Collection[str]) -> list[TenantRow]:
+    """Return the few tenants that a chart names, that use most or that wait longest."""
+    rows = [row for row in rows if row.name]
+    chosen = [row for row in rows if row.name in charted]
     # One that has only just taken the slots has little usage yet.
     chosen += nlargest(1, rows, key=lambda row: row.count("running"))
     chosen += nlargest(MAX_LISTED, rows, key=_get_worst_wait)
