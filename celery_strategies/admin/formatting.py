@@ -151,6 +151,12 @@ def format_age(time: float | None, now: float) -> str:
     return UNKNOWN if time is None else format_duration(now - time)
 
 
+def build_command(name: str, **options: str | None) -> str:
+    """Return a command with those options that have a value. Names are untrusted, so they are quoted for a shell."""
+    words = [word for key, value in options.items() if value for word in (f"--{key}", value)]
+    return f"celery strategies {name} {shlex.join(words)}"
+
+
 def format_command(hint: str, app_option: str | None) -> str:
     """Add the option ``-A`` to a hint that is a command, so that it can be run as it is."""
     if app_option and hint.startswith("celery strategies "):

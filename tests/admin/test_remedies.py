@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from celery_strategies import checks
+from celery_strategies import checks, setup
 from celery_strategies.admin import run_checks
 from celery_strategies.admin.checks import doctor
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, TaskLimit
@@ -223,3 +223,51 @@ def test_the_same_priority_levels(app, redis, send, log, make_worker, remedy):
         app.conf.strategies_priority_levels = 10
         make_worker().drain()
     assert log.read() == ["a"]
+
+
+def test_a_tenant_function_for_jobs_without_a_tenant(app, store, send, make_worker, remedy):
+    tenants = {}
+    setup(app, tenant=lambda job: tenants.get(job.args[0]))
+    worker = make_worker()
+    send("a")
+    store.classify("test", QueueSpec("jobs"))
+    with remedy("what the tenant function returns"):
+        worker.drain()
+        tenants["a"] = "acme"
+        send("a")
+        assert store.classify("test", QueueSpec("jobs")) == 1
+
+
+def test_the_command_for_a_stopped_queue_lists_the_job_to_delete(
+    app, make_worker, send, log, command, remedy
+):
+    app.conf.strategies_single_active_consumer = ["the ledger"]
+    worker = make_worker("the ledger", strategies_stop_at_failure=["the ledger"])
+    send("boom", "the ledger", "fail")
+    send("next", "the ledger")
+    worker.drain()
+    assert "next" not in log.read()
+    with remedy("jobs list") as hint:
+        _, row = command(hint).splitlines()
+        command(f"jobs delete {row.split()[0]} --force")
+    worker.drain()
+    assert "next" in log.read()
+
+
+def test_the_command_for_endless_retries_shows_their_cause(app, make_worker, command, remedy):
+    errors = [TimeoutError("no reply")]
+
+    @app.task(name="call hook", shared=False, bind=True)
+    def hook(task):
+        if errors:
+            raise task.retry(exc=errors[0])
+
+    worker = make_worker()
+    for _ in range(4):
+        hook.delay()
+    worker.drain()
+    with remedy("jobs list") as hint:
+        assert command(hint).count("raised TimeoutError: no reply") == 4
+        errors.clear()
+        command("jobs run-now --force")
+        worker.drain()

@@ -16,13 +16,17 @@ weights, Acme's share is two slots, so it crowds out Bolt. With a weight of 3, i
 from __future__ import annotations
 
 import math
-import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from celery_strategies.admin.formatting import format_count, format_duration, format_rate
+from celery_strategies.admin.formatting import (
+    build_command,
+    format_count,
+    format_duration,
+    format_rate,
+)
 from celery_strategies.admin.snapshot import Queue, Snapshot, TenantState
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.operations.limits import Limit
@@ -91,15 +95,11 @@ class Crowding:
 
     @property
     def command(self) -> str | None:
-        """The shell command that sets ``limit``. Tenant names are untrusted, so they are quoted."""
+        """The shell command that sets ``limit``."""
         # A terminal would show another name than the real one, or obey its control characters.
         if self.limit is None or not (self.queue + self.tenant).isprintable():
             return None
-        names = ["--queue", self.limit_queue] if self.limit_queue else []
-        options = [word for name, value in self.limit.items() for word in (f"--{name}", value)]
-        return shlex.join(
-            ["celery", "strategies", "limit", *names, "--tenant", self.tenant, *options]
-        )
+        return build_command("limit", queue=self.limit_queue, tenant=self.tenant, **self.limit)
 
     @property
     def hint(self) -> str:

@@ -14,7 +14,7 @@ from celery import Celery
 from celery_strategies.admin.checks.versions import check_versions
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
-from celery_strategies.admin.formatting import format_count
+from celery_strategies.admin.formatting import build_command, format_count
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.connection import OutOfMemoryError, ResponseError
@@ -192,7 +192,7 @@ def _check_consumers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> I
             message = (
                 f"only stock workers consume {name}, and they cannot see {format_count(hidden)}"
             )
-            yield Finding("consumers", message, f"celery strategies rollback --queue {name}")
+            yield Finding("consumers", message, build_command("rollback", queue=name))
         elif ready and not has_stock:
             yield Finding(
                 "consumers", f"no worker consumes {name}", f"start one with -Q {name}{options}"

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 
 from celery_strategies.admin.formatting import (
+    build_command,
     format_age,
     format_count,
     format_duration,
@@ -15,6 +15,7 @@ from celery_strategies.admin.formatting import (
 )
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.models import STARVATION_REMEDY
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.checks.registry import Finding, register
 
 #: This many pauses are named. One more finding counts the others.
@@ -48,7 +49,7 @@ def _check_stopped(queue: Queue) -> Iterator[Finding]:
         if queue.has_tenants:
             more = f" and {len(tenants) - 1:,} more" if len(tenants) > 1 else ""
             message += f" for {format_tenant(tenants[0])}{more}"
-        hint = f"celery strategies jobs list --queue {queue.name} --state failed"
+        hint = build_command("jobs list", queue=queue.name, state="failed")
         yield Finding("stopped", f"{message}: retry or delete it", hint)
 
 
@@ -73,14 +74,14 @@ def check_failures(snapshot: Snapshot) -> Iterator[Finding]:
                 message += f", of which no worker could run {queue.failed_not_run:,}"
             if queue.failed_dropped:
                 message += f", and the retention has dropped {queue.failed_dropped:,} more"
-            hint = f"celery strategies jobs errors --queue {queue.name}"
+            hint = build_command("jobs errors", queue=queue.name)
             yield Finding.warning("failed jobs", message, hint, queue=queue.name, state="failed")
     for task in snapshot.tasks.values():
         if task.only_retries:
             message = (
                 f"{task.name} keeps being retried, and none of its jobs has ended in five minutes"
             )
-            hint = f"celery strategies jobs list --task {task.name}"
+            hint = build_command("jobs list", task=task.name)
             yield Finding.warning("retries", message, hint, task=task.name)
     if suspended := [each.name for each in snapshot.task_limits.values() if each.backoff_until]:
         message = f"{suspended[0]} is suspended because a job has raised Backoff"
@@ -96,16 +97,10 @@ def check_pauses(snapshot: Snapshot) -> Iterator[Finding]:
     limits.sort(key=lambda limit: limit.id.scope in ("tenant", "overall"))
     for limit in limits[:MAX_PAUSES]:
         _, queue, tenant = limit.id
-        name, target = (
-            f"{'tenant' if tenant else 'queue'} {limit.name}",
-            {"queue": queue, "tenant": tenant},
-        )
-        if task := limit.id.paused_task:
-            name, target = limit.name, {"task": task}
-        options = [word for key, value in target.items() if value for word in (f"--{key}", value)]
-        message = f"{name} is {format_pause(limit.paused_until or 0)}"
-        hint = f"celery strategies resume {shlex.join(options)}"
-        yield Finding.warning("paused", message, hint, **target)
+        task = limit.id.paused_task
+        target = {"task": task} if task else {"queue": queue, "tenant": tenant}
+        message = f"{Target(**target).describe()} is {format_pause(limit.paused_until or 0)}"
+        yield Finding.warning("paused", message, build_command("resume", **target), **target)
     if len(limits) > MAX_PAUSES:
         message = format_count(len(limits) - MAX_PAUSES, "more pause")
         yield Finding.warning("paused", message, "celery strategies limits")
