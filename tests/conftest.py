@@ -20,7 +20,7 @@ from kombu import pools
 from celery_strategies import checks
 from celery_strategies.cli import strategies
 from celery_strategies.publishing import validation
-from celery_strategies.testing.clock import Clock
+from tests.support.clock import Clock
 from tests.support.in_process import InProcessWorker
 from tests.support.project import LOG, make_app
 from tests.support.redis_server import RedisServer

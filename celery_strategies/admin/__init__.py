@@ -28,7 +28,6 @@ from celery_strategies.broker.operations.workers import Worker
 from celery_strategies.broker.usage.ledger import RESOLUTIONS
 from celery_strategies.broker.usage.models import (
     COUNTERS,
-    MAX_PERIOD,
     Stats,
     Usage,
     UsageByTenant,
@@ -40,7 +39,6 @@ from celery_strategies.simulation.strategy import simulate_strategy
 
 __all__ = [
     "COUNTERS",
-    "MAX_PERIOD",
     "RESOLUTIONS",
     "Actor",
     "AuditEntry",

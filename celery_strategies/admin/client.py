@@ -328,7 +328,6 @@ class Client:
             has_more=limit is not None and len(jobs) > limit,
             timed_out=timed_out,
             may_be_incomplete=search.may_have_missed_jobs(),
-            examined=search.examined,
             unknown_age=len(search.unknown_age),
             now=search.now,
         )

@@ -67,7 +67,7 @@ def collect_snapshot(
 
     Args:
         app: Its configured queues are included even if Redis does not know them yet.
-        store: A connection from :func:`~celery_strategies.admin.connect`.
+        store: A connection from :func:`~celery_strategies.admin.connection.connect`.
         usage_period: The seconds that the usage of queues and tenants covers, at most a day. Its start is rounded
             down: to a whole minute for up to 10 minutes, to 10 minutes for up to 2 hours, and otherwise to an hour.
         thorough: See :func:`find_declared_queues`.

@@ -24,7 +24,7 @@ from celery_strategies.admin.formatting import (
 from celery_strategies.admin.jobs.custom_states import read_reports
 from celery_strategies.admin.messages import parse_time, summarize_message
 from celery_strategies.admin.models import Job
-from celery_strategies.admin.snapshot import JobState, Partition, Queue, Snapshot
+from celery_strategies.admin.snapshot import JobState, Queue, Snapshot
 from celery_strategies.broker.constants import LOCK_TTL_MS
 from celery_strategies.broker.models import DeliveryTag, LimitId
 from celery_strategies.broker.operations.browse import QueuedMessage, ReservedMessage
@@ -102,8 +102,20 @@ def explain_outcome(app: Celery, task_id: str) -> Explanation:
 def explain_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanation:
     """Describe a job, and list everything that keeps it from running now."""
     partition = snapshot.partitions.get(job.partition or "")
-    if partition and partition.snapshot:
-        return _explain_in_partition(store.partitions.get(partition.name), partition, job)
+    part = snapshot.parts.get(job.partition or "", snapshot)
+    explanation = _explain_in_partition(store.partitions.get(job.partition), part, job)
+    if partition is None:
+        return explanation
+    reasons, is_waiting = explanation.reasons, job.state not in (JobState.RUNNING, JobState.FAILED)
+    if is_waiting and job.queue in partition.left_behind and not part.queues[job.queue].consumers:
+        command = get_drain_command(partition, job.queue)
+        message = f"{job.queue} is no longer mapped to this partition. Drain it with `{command}`"
+        reasons.insert(0, Reason(FetchStep.SLOTS, message))
+    return Explanation(f"(partition {partition.name}) {explanation.description}", reasons)
+
+
+def _explain_in_partition(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanation:
+    """Explain a job by the state of its partition alone, since only that partition's workers can fetch it."""
     description = _describe_job(store, snapshot, job) + _describe_progress(job, snapshot.now)
     description, message = description + _describe_key(job), job.stored
     if not isinstance(message, QueuedMessage):
@@ -119,23 +131,6 @@ def explain_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanat
     reasons = [Reason(step, text) for step, check in checks.items() for text in check()]
     is_next = Reason(FetchStep.SLOTS, "the job is next, and runs in the first free slot")
     return Explanation(description, reasons or [is_next])
-
-
-def _explain_in_partition(store: PartitionStore, partition: Partition, job: Job) -> Explanation:
-    """Explain a job by the state of its partition alone, since only that partition's workers can fetch it."""
-    assert partition.snapshot is not None
-    explanation = explain_job(store, partition.snapshot, job)
-    reasons = list(explanation.reasons)
-    is_waiting = job.state not in (JobState.RUNNING, JobState.FAILED)
-    if (
-        is_waiting
-        and job.queue in partition.left_behind
-        and not partition.snapshot.queues[job.queue].consumers
-    ):
-        command = get_drain_command(partition, job.queue)
-        message = f"{job.queue} is no longer mapped to this partition. Drain it with `{command}`"
-        reasons.insert(0, Reason(FetchStep.SLOTS, message))
-    return Explanation(f"(partition {partition.name}) {explanation.description}", reasons)
 
 
 def _describe_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> str:
@@ -203,24 +198,20 @@ def _describe_reservation(
     return f"has been running on {worker.name if worker else tag.worker_id} for {runtime}"
 
 
+@dataclass
 class _Explainer:
     """Checks one queued job. Each ``check_*`` method yields a message for every obstacle at its step."""
 
-    def __init__(
-        self,
-        store: PartitionStore,
-        snapshot: Snapshot,
-        queue: Queue,
-        job: Job,
-        job_list: JobList,
-        jobs_ahead: int,
-    ) -> None:
-        self.store = store
-        self.snapshot = snapshot
-        self.queue = queue
-        self.job, self.job_list, self.jobs_ahead = job, job_list, jobs_ahead
-        self.limits = snapshot.get_limits(queue, self.job_list)
-        self.eligible = self._get_eligible_subqueues(queue)
+    store: PartitionStore
+    snapshot: Snapshot
+    queue: Queue
+    job: Job
+    job_list: JobList
+    jobs_ahead: int
+
+    def __post_init__(self) -> None:
+        self.limits = self.snapshot.get_limits(self.queue, self.job_list)
+        self.eligible = self._get_eligible_subqueues(self.queue)
 
     def check_workers(self) -> Iterator[str]:
         """Report a queue that has no consumer."""
@@ -231,11 +222,8 @@ class _Explainer:
     def check_pause(self) -> Iterator[str]:
         """Report a paused queue, tenant or task, also before a worker has set the job aside."""
         limits = {limit.id: limit for limit in self.limits}
-        if (
-            self.job.task
-            and (pause := LimitId.for_task_pause(self.job.task)) in self.snapshot.task_limits
-        ):
-            limits[pause] = self.snapshot.task_limits[pause]
+        if pause := self.snapshot.task_limits.get(LimitId.for_task_pause(self.job.task or "")):
+            limits[pause.id] = pause
         if everywhere := self.snapshot.tenant_pauses.get(self._get_tenant() or ""):
             limits[everywhere.id] = everywhere
         for limit in limits.values():

@@ -226,7 +226,7 @@ class MetricsCollector(Collector):
         yield "consumers", (queue.name,), len(queue.consumers)
         if queue.latency is not None and queue.latency.is_known:
             yield "latency_seconds", (queue.name,), queue.latency.seconds
-        yield "starving", (queue.name,), bool(snapshot.get_starving_behind(queue))
+        yield "starving", (queue.name,), bool(queue.starving_behind)
         stopped = sum(each.has_failed for each in queue.stopped_sequences)
         yield "stopped_sequences", (queue.name,), stopped
         yield "failed_not_run", (queue.name,), queue.failed_not_run
@@ -253,11 +253,9 @@ class MetricsCollector(Collector):
     def _iter_usage_samples(self, snapshot: Snapshot, queue: Queue) -> Iterator[_Sample]:
         """Yield the counters of a queue's heaviest tenants and of the others, and the recent waits of the same."""
         # Each partition names its own tenants. A sum would decrease whenever one of them drops a tenant.
-        by_partition = {name: each.snapshot for name, each in snapshot.partitions.items()}
-        parts = by_partition or {"": snapshot}
         named: set[str | None] = set()
-        for partition, part in parts.items():
-            own = part.queues.get(queue.name) if part else None
+        for partition, part in snapshot.parts.items():
+            own = part.queues.get(queue.name)
             if own is None or not own.usage_counters.tenants:
                 continue
             counters = own.usage_counters

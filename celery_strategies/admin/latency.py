@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from celery_strategies.admin.messages import MessageSummary, summarize_message
 from celery_strategies.admin.snapshot import Latency, Queue
+from celery_strategies.broker.models import STARVATION_SECONDS
 from celery_strategies.broker.operations.browse import (
     MessageReader,
     get_fingerprint,
@@ -57,6 +58,8 @@ def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now:
         for name, tenant in queue.tenants.items()
     }
     latency = get_oldest(queue_ages)
+    if stalled_seconds >= STARVATION_SECONDS:
+        queue = replace(queue, starving_behind=_find_starving_behind(queue))
     return replace(
         queue, tenants=tenants, ages=ages, latency=latency, stalled_seconds=stalled_seconds
     )
@@ -105,3 +108,19 @@ def _get_job_age(summary: MessageSummary, now: float) -> Latency | None:
     """Return for how long a job has been due, or None if that is unknown."""
     since = max(summary.sent_at or 0, summary.eta or 0, summary.due_at or 0)
     return Latency(max(0, now - since)) if since else None
+
+
+def _find_starving_behind(queue: Queue) -> list[str]:
+    """Return the queues because of which a stalled queue starves, or an empty list if it does not.
+
+    It starves if all of its consumers use the ``priority`` strategy, have no free slot, and run jobs of queues with a
+    better rank.
+    """
+    preferred: dict[str, None] = {}
+    for worker in queue.consumers:
+        busy = {job.queue for job in worker.running_jobs}
+        names = [name for name in worker.queues[: worker.queues.index(queue.name)] if name in busy]
+        if worker.strategy != "priority" or len(worker.running_jobs) < worker.slots or not names:
+            return []
+        preferred.update(dict.fromkeys(names))
+    return list(preferred)

@@ -91,6 +91,7 @@ def _merge_queues(parts: list[Queue]) -> Queue:
         activity_by_task=_merge_by_key((part.activity_by_task for part in parts), Activity.add_up),
         latency=get_oldest(part.latency for part in parts),
         stalled_seconds=max(part.stalled_seconds for part in parts),
+        starving_behind=list(dict.fromkeys(_concatenate(parts, "starving_behind"))),
         usage=UsageByTenant.add_up(part.usage for part in parts),
         usage_counters=UsageCounters.add_up(part.usage_counters for part in parts),
     )

@@ -257,7 +257,6 @@ class JobPage:
         timed_out: Whether the search has ended early, so that more jobs may match.
         may_be_incomplete: Whether a backlog was being classified, or scanned by another operation, so that jobs may be
             missing from the page.
-        examined: The number of jobs that the search has looked at.
         unknown_age: The number of jobs that were left out only because their age is unknown.
         now: When the search began, by the Redis clock.
     """
@@ -266,7 +265,6 @@ class JobPage:
     has_more: bool
     timed_out: bool
     may_be_incomplete: bool
-    examined: int
     unknown_age: int
     now: float
 

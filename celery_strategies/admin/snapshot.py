@@ -12,7 +12,7 @@ from enum import Enum
 from functools import cached_property
 from typing import NamedTuple
 
-from celery_strategies.broker.models import STARVATION_SECONDS, LimitId, QueueOptions, Retention
+from celery_strategies.broker.models import LimitId, QueueOptions, Retention
 from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.operations.workers import RunningJob, Worker
@@ -249,6 +249,8 @@ class Queue:
     ages: dict[JobList, Latency | None] = field(default_factory=dict)
     #: For at least how many seconds the next job has been the same, although its limits let it start.
     stalled_seconds: float = 0
+    #: The queues because of which this one starves, in any partition.
+    starving_behind: list[str] = field(default_factory=list)
     #: In the last five minutes or so, or in the period that was passed to ``collect_snapshot``.
     usage: UsageByTenant = field(default_factory=UsageByTenant)
     usage_counters: UsageCounters = field(default_factory=UsageCounters)
@@ -361,10 +363,11 @@ class Snapshot:
         """Those of ``tenant_limits`` that are paused."""
         return {name: limit for name, limit in self.tenant_limits.items() if limit.paused_until}
 
-    @cached_property
-    def activity(self) -> Activity:
-        """The total of all queues."""
-        return Activity.add_up(queue.activity for queue in self.queues.values())
+    @property
+    def parts(self) -> dict[str, Snapshot]:
+        """The reachable partitions, each with its own workers and limits. A single server is one, without a name."""
+        reachable = {name: each.snapshot for name, each in self.partitions.items() if each.snapshot}
+        return reachable or {"": self}
 
     def get_complete_queues(self) -> list[Queue]:
         """Return the queues whose partitions are all reachable. The figures of any other queue are too low."""
@@ -372,58 +375,13 @@ class Snapshot:
         incomplete = {name for each in unreachable for name in each.queues}
         return [queue for queue in self.queues.values() if queue.name not in incomplete]
 
-    def count_partitions(self, queue: str) -> int:
-        """Return the number of partitions to which a queue is mapped. It is 0 on a single server.
-
-        Args:
-            queue: The queue name.
-        """
-        return sum(queue in partition.queues for partition in self.partitions.values())
-
-    def get_starving_behind(self, queue: Queue) -> list[str]:
-        """Return the queues because of which a queue starves, or an empty list if it does not.
-
-        A queue starves if its next job has not started for a minute, while all of its consumers use the ``priority``
-        strategy, have no free slot, and run jobs of queues with a better rank.
-
-        Args:
-            queue: A queue of this snapshot.
-        """
-        if self.partitions:  # A spread queue starves as soon as it does in one partition.
-            parts = filter(None, (each.snapshot for each in self.partitions.values()))
-            found = (
-                part.get_starving_behind(part.queues[queue.name])
-                for part in parts
-                if queue.name in part.queues
-            )
-            return next(filter(None, found), [])
-        if queue.stalled_seconds < STARVATION_SECONDS:
-            return []
-        preferred: dict[str, None] = {}
-        for worker in queue.consumers:
-            busy = {job.queue for job in worker.running_jobs}
-            names = [
-                name for name in worker.queues[: worker.queues.index(queue.name)] if name in busy
-            ]
-            if (
-                worker.strategy != "priority"
-                or len(worker.running_jobs) < worker.slots
-                or not names
-            ):
-                return []
-            preferred.update(dict.fromkeys(names))
-        return list(preferred)
-
-    def get_partition_name(self, worker: Worker) -> str | None:
-        """Return the partition that a worker serves, or None on a single server.
+    def get_partition_name(self, worker: Worker) -> str:
+        """Return the key in ``parts`` of the partition that a worker serves.
 
         Args:
             worker: A worker of this snapshot.
         """
-        for name, partition in self.partitions.items():
-            if partition.snapshot and any(each is worker for each in partition.snapshot.workers):
-                return name
-        return None
+        return next(name for name, part in self.parts.items() if worker in part.workers)
 
     def get_queue(self, name: str) -> Queue:
         """Return the queue with this name.

@@ -240,10 +240,6 @@ class Keys:
         """Return the keys that exist while a queue's backlog is being classified, or scanned by an operator."""
         return self._build("classifier", queue), self._build("editor", queue)
 
-    def stats(self, queue: str) -> str:
-        """Return the key of the hash that counts how a queue's jobs have ended since the last report."""
-        return self._build("stats", queue)
-
     def usage(self, queue: str) -> tuple[str, ...]:
         """Return the keys of a queue's usage: the ledger, the reports that it lacks, and the latest counts."""
         return tuple(

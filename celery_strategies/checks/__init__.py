@@ -2,7 +2,5 @@
 
 from __future__ import annotations
 
-from celery_strategies.checks import app, server  # noqa: F401 (They register their checks.)
+from celery_strategies.checks import app, server  # They register their checks.
 from celery_strategies.checks.registry import Finding, register, run
-
-__all__ = ["Finding", "register", "run"]

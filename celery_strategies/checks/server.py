@@ -19,6 +19,11 @@ from celery_strategies.errors import truncate_line
 Poll = Callable[[], Mapping[str, set[str]]]
 #: Seconds to wait for the workers' replies.
 POLL_TIMEOUT = 1
+#: What a full server does under each kind of eviction policy.
+EVICTIONS = {
+    "allkeys": "evicts jobs",
+    "volatile": "keeps its jobs, but forgets rates, back-offs, unique keys, crash counts, and any results and chords",
+}
 OUT_OF_MEMORY = Finding(
     "memory",
     "Redis is out of memory and refuses new jobs",
@@ -36,25 +41,29 @@ def check_server(store: Store) -> Iterator[Finding]:
         hint = "allow INFO, or make sure that maxmemory-policy is noeviction"
         yield Finding.warning("server", message, hint)
         return
-    if tuple(map(int, info.version.split(".")[:2])) < (6, 2):
-        yield Finding("server", f"Redis {info.version} is too old", "upgrade to Redis 6.2 or later")
-    if info.replica_of:
-        yield Finding("server", "this Redis is a replica", f"use its primary, {info.replica_of}")
-    if eviction := info.describe_eviction():
-        message = f"maxmemory-policy is {info.eviction_policy}: a full Redis {eviction}"
-        loses_jobs = info.has_memory_limit and info.eviction_policy.startswith("allkeys")
+    if tuple(map(int, (version := info["redis_version"]).split(".")[:2])) < (6, 2):
+        yield Finding("server", f"Redis {version} is too old", "upgrade to Redis 6.2 or later")
+    if info.get("role") == "slave":
+        primary = f"{info.get('master_host')}:{info.get('master_port')}"
+        yield Finding("server", "this Redis is a replica", f"use its primary, {primary}")
+    if (policy := info.get("maxmemory_policy", "unknown")) != "noeviction":
+        eviction = EVICTIONS.get(policy.partition("-")[0], "may evict jobs")
+        message = f"maxmemory-policy is {policy}: a full Redis {eviction}"
+        loses_jobs = info.get("maxmemory") != "0" and policy.startswith("allkeys")
         yield Finding("memory", message, "set it to noeviction", is_error=loses_jobs)
-    if info.persistence_failed:
+    if "err" in (info.get("rdb_last_bgsave_status"), info.get("aof_last_write_status")):
         yield Finding("disk", "Redis cannot write to disk", "free disk space; see the Redis log")
-    if info.is_full:
+    used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
+    if 0 < int(info.get("maxmemory", 0)) < used:
         yield OUT_OF_MEMORY
 
 
 @register("server")
 def check_persistence(store: Store) -> Iterator[Finding]:
-    """Warn about a server with neither an append-only file nor a replica."""
+    """Warn about a server with neither an append-only file nor a replica. Many hosts offer only the latter."""
     with suppress(ResponseError):  # check_server() reports that.
-        if not diagnostics.get_server_info(store).is_durable:
+        info = diagnostics.get_server_info(store)
+        if info.get("aof_enabled") == "0" and info.get("connected_slaves", "0") == "0":
             message = "Redis has appendonly no: a crash loses all jobs since its last snapshot"
             yield Finding.warning("persistence", message, "set appendonly to yes")
 

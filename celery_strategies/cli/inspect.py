@@ -78,7 +78,7 @@ def _print_status_json(snapshot: Snapshot) -> None:
             "paused_until": queue.limit.paused_until,
             "paused_tenants": _get_paused_tenants(queue),
             "latency": queue.latency,
-            "starving_behind": snapshot.get_starving_behind(queue),
+            "starving_behind": queue.starving_behind,
             "stopped_sequences": len(queue.stopped_sequences),
             "failed_dropped": queue.failed_dropped,
             **_serialize_activity(queue.activity),

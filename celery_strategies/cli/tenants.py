@@ -30,6 +30,7 @@ from celery_strategies.cli.options import (
     json_option,
     max_rows_option,
     pass_client,
+    queue_option,
 )
 from celery_strategies.cli.output import Cell, print_json, print_line, print_table
 
@@ -37,7 +38,7 @@ STATES = ("waiting", "throttled", "paused", "running")
 
 
 @click.command(epilog=format_example("tenants --queue reports --last 2h"))
-@click.option("-Q", "--queue", "queue_name", metavar="NAME", help="Only this queue.")
+@queue_option
 @click.option(
     "--last",
     "period",
@@ -50,12 +51,12 @@ STATES = ("waiting", "throttled", "paused", "running")
 @json_option
 @pass_client
 def tenants(
-    client: Client, period: float, max_rows: int, as_json: bool, queue_name: str | None = None
+    client: Client, period: float, max_rows: int, as_json: bool, queue: str | None = None
 ) -> None:
     """Show the job counts and the usage of each tenant, in all queues or in one."""
     snapshot = client.get_snapshot(period)
-    queues = snapshot.select_tenant_queues(queue_name)
-    usage = UsageByTenant.add_up(queue.usage for queue in queues)
+    queues = snapshot.select_tenant_queues(queue)
+    usage = UsageByTenant.add_up(each.usage for each in queues)
     rows = build_rows(queues, usage)
     rows.sort(key=lambda row: (not _format_by_queue(row, _format_pause), -row.count("backlog")))
     if as_json:
@@ -67,7 +68,7 @@ def tenants(
         return
     scope = format_count(len(queues), "queue") if queues[1:] else queues[0].name
     title = f"{scope}: {format_count(len(rows), 'tenant')}"
-    if unclassified := sum(queue.unclassified for queue in queues):
+    if unclassified := sum(each.unclassified for each in queues):
         title += f", and {format_count(unclassified)} not yet classified by tenant"
     print_line(title)
     if rows:
@@ -76,7 +77,7 @@ def tenants(
     if not usage.total.is_empty:
         _print_usage(scope, usage, max_rows)
     for crowding in find_crowding(snapshot):
-        if queue_name in (None, crowding.queue, *(waiter.queue for waiter in crowding.waiters)):
+        if queue in (None, crowding.queue, *(waiter.queue for waiter in crowding.waiters)):
             click.echo()
             print_line(crowding.message)
             print_line(f"  -> {format_command(crowding.hint, get_app_option())}")

@@ -23,23 +23,3 @@ from celery_strategies.settings.validators import (
     validate_task_rule,
     validate_time_slice,
 )
-
-__all__ = (
-    "ALL_TENANTS",
-    "CONSUMER_ATTRIBUTES",
-    "DEFAULT_PRIORITY_STEPS",
-    "MIN_HEARTBEAT_INTERVAL",
-    "POOLS",
-    "LimitRule",
-    "LimitSettings",
-    "Settings",
-    "WorkerPlacement",
-    "load_settings",
-    "parse_concurrency",
-    "parse_limit_rule",
-    "read_settings",
-    "validate_name",
-    "validate_partition_name",
-    "validate_task_rule",
-    "validate_time_slice",
-)

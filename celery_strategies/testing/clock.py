@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime, tzinfo
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 from celery import Celery
@@ -19,8 +19,6 @@ from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.scripts import Script, load_library, load_script
 from celery_strategies.broker.store import base
 from celery_strategies.ipc import runs
-
-T = TypeVar("T")
 
 #: The Unix time in microseconds. Each script adds one, because the time of a fetch identifies its delivery.
 KEY = "test clock"
@@ -55,7 +53,6 @@ class Clock:
     def __init__(self, client: Redis) -> None:
         self._client = client
         self._now_ms = 1000 * int(time.time())
-        self._server_offset_us = 0
         #: The time of Redis before the last advance.
         self._previous_us = 0
         self.is_installed = False
@@ -80,26 +77,7 @@ class Clock:
 
         Call this after :meth:`advance`. The time of Redis never goes back.
         """
-        self._client.set(KEY, max(1000 * self._now_ms + self._server_offset_us, self._previous_us))
-
-    def advance_until(self, condition: Callable[[], T], limit: float = 20) -> T:
-        """Let time pass in steps of 10 ms, for up to *limit* seconds, and return the first truthy result."""
-        deadline = self.time() + limit
-        while not (value := condition()):
-            assert self.time() < deadline, f"not within {limit} s: {condition}"
-            self.advance(0.01)
-        return value
-
-    def set_server_offset(self, seconds: float) -> None:
-        """Step the clock of Redis, so that it is this far ahead of ``time.time()``, or behind if negative."""
-        previous, self._server_offset_us = self._server_offset_us, round(10**6 * seconds)
-        self._client.incrby(KEY, self._server_offset_us - previous)
-
-    def flush_redis(self) -> None:
-        """Delete all keys except the one that holds the time."""
-        now: Any = self._client.get(KEY)
-        self._client.flushall()
-        self._client.set(KEY, now)
+        self._client.set(KEY, max(1000 * self._now_ms, self._previous_us))
 
     @contextmanager
     def install(self, app: Celery) -> Iterator[None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 from contextlib import closing
 from threading import Event, Thread
 from types import SimpleNamespace
@@ -161,11 +162,9 @@ def test_a_backend_that_hangs_is_not_asked_again_until_it_answers(jobs, monkeypa
             assert read(jobs) == read(jobs) == {"a": "unknown", "b": "unknown"}
         finally:
             answer.set()
-        [overdue] = custom_states._overdue
-        wait_until(lambda: not overdue.is_alive())
+        wait_until(lambda: custom_states._Read not in map(type, threading.enumerate()))
         assert get.call_count == 1
     assert read(jobs) == {"a": 0.25, "b": 0.75}
-    assert not custom_states._overdue
 
 
 def test_reads_share_one_backend_and_leave_no_connection_of_django_open(app, jobs, monkeypatch):

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from celery_strategies.testing.clock import Clock
 from tests.broker.fleet import Fleet
+from tests.support.clock import Clock
 from tests.support.redis_server import RedisServer
 
 

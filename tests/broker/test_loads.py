@@ -15,8 +15,8 @@ from celery_strategies.broker.constants import INHERITED_HEADER
 from celery_strategies.broker.models import LimitId, SubqueueId, TaskLimit
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
-from celery_strategies.testing.clock import Clock
 from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, Slot, build_message
+from tests.support.clock import Clock
 
 
 @pytest.fixture(autouse=True)

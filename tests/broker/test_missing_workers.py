@@ -9,8 +9,8 @@ import pytest
 from celery_strategies.broker.models import DeliveryTag, QueueOptions, RaisedError, TaskLimit
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.settings import LimitRule
-from celery_strategies.testing.clock import Clock
 from tests.broker.fleet import FAIR, KEYS, Fleet, Slot
+from tests.support.clock import Clock
 
 LEASE, GRACE = 10, 300
 

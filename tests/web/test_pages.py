@@ -6,7 +6,6 @@ import json
 import re
 import threading
 import time
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -14,7 +13,7 @@ import pytest
 from celery_strategies import unique
 from celery_strategies.admin import Client, check_jobs, simulate_strategy
 from celery_strategies.admin.collect import collect_snapshot
-from celery_strategies.broker.models import INDEFINITELY, LimitId, TaskLimit
+from celery_strategies.broker.models import INDEFINITELY, LimitId, QueueSpec, TaskLimit
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.usage.encoding import encode_stats_entry
 from celery_strategies.settings import LimitRule
@@ -102,13 +101,14 @@ def test_the_overview_lists_what_needs_attention(
         assert problem in text
 
 
-def test_a_starving_queue_is_reported_with_the_remedy(app, store, send, fake_worker):
+def test_a_starving_queue_is_reported_with_the_remedy(app, clock, store, send, fake_worker):
     send("a", "alerts")
     send("b")
     fake_worker("web1", "alerts jobs", slots=1).fetch()
-    snapshot = collect_snapshot(app, store)
-    snapshot.queues["jobs"] = replace(snapshot.queues["jobs"], stalled_seconds=1260)
-    [problem] = check_jobs(snapshot)
+    store.maintain_queues([QueueSpec("jobs")])
+    clock.advance(1260)
+    fake_worker("web1", "alerts jobs", slots=1)
+    [problem] = check_jobs(collect_snapshot(app, store))
     assert problem.message.startswith("jobs is starving: no job has started for 21 min")
     assert problem.hint.startswith("Start a worker with -Q jobs")
 
@@ -216,7 +216,7 @@ def test_a_search_that_runs_out_of_time_says_so(client, send, monkeypatch):
     send("a")
     monkeypatch.setattr(jobs, "LIST_TIMEOUT", 0)
     text = client.read("jobs?task=work")
-    assert "ran out of time after examining 0 jobs, so more may match. Search longer" in text
+    assert "ran out of time, so more may match. Search longer" in text
     assert "No job matches" not in text
     assert len(client.read_rows("jobs?task=work&search=long")) == 1
 

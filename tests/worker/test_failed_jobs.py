@@ -55,7 +55,7 @@ def wait_for_attempts(jobs, count):
     """Wait until the queue has counted a number of attempts, and return its counters."""
 
     def get_totals():
-        totals = collect_snapshot(jobs.app, jobs.store).activity.totals
+        totals = collect_snapshot(jobs.app, jobs.store).queues["jobs"].activity.totals
         return totals.attempts >= count and totals
 
     return wait_until(get_totals, f"{count} attempts have ended")

@@ -136,13 +136,8 @@ def check_crowding(snapshot: Snapshot) -> Iterator[Finding]:
             **(crowding.limit or {}),
         }
         yield Finding.warning("crowding", crowding.message, crowding.hint, **target)
-    for part in _split(snapshot):
+    for part in snapshot.parts.values():
         yield from _check_quotas(part)
-
-
-def _split(snapshot: Snapshot) -> list[Snapshot]:
-    """Return the partitions of a cluster, each of which has its own workers and limits, or the single server."""
-    return [each.snapshot for each in snapshot.partitions.values() if each.snapshot] or [snapshot]
 
 
 def _check_quotas(snapshot: Snapshot) -> Iterator[Finding]:
@@ -189,7 +184,7 @@ def find_crowding(snapshot: Snapshot) -> list[Crowding]:
     """
     found = [
         crowding
-        for part in _split(snapshot)
+        for part in snapshot.parts.values()
         for queue in part.queues.values()
         if (crowding := _find_in_queue(part, queue))
     ]
@@ -200,17 +195,11 @@ def find_crowding(snapshot: Snapshot) -> list[Crowding]:
         waiters.sort(key=lambda waiter: -waiter.seconds)
         by_tenant[crowding.tenant] = replace(first or crowding, waiters=waiters)
     # A queue that is spread over several partitions can have no limit but a percentage.
-    return [
-        replace(each, limit=None)
-        if snapshot.count_partitions(each.queue) > 1 and not _is_only_percentage(each.limit or {})
-        else each
-        for each in by_tenant.values()
-    ]
-
-
-def _is_only_percentage(options: dict[str, str]) -> bool:
-    """Return whether the options of a limit are a percentage without a rate."""
-    return all(value.endswith("%") for value in options.values())
+    spread = Counter(name for each in snapshot.partitions.values() for name in each.queues)
+    for name, each in by_tenant.items():
+        if spread[each.queue] > 1 and any("%" not in text for text in (each.limit or {}).values()):
+            by_tenant[name] = replace(each, limit=None)
+    return list(by_tenant.values())
 
 
 def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Crowding | None:

@@ -154,9 +154,10 @@ def _check_connections(store: PartitionStore, snapshot: Snapshot, _: Poll) -> It
         for each in snapshot.workers
         if each.is_alive
     )
-    if info.max_clients and max(info.clients, needed) + needed > info.max_clients:
+    clients, max_clients = int(info.get("connected_clients", 0)), int(info.get("maxclients", 0))
+    if max_clients and max(clients, needed) + needed > max_clients:
         message = (
-            f"Redis has {info.clients:,} connections, and maxclients is {info.max_clients:,}. The workers need about "
+            f"Redis has {clients:,} connections, and maxclients is {max_clients:,}. The workers need about "
             f"{needed:,}, and as many again while a deploy replaces them"
         )
         yield Finding.warning("connections", message, MAX_CLIENTS_HINT)

@@ -28,7 +28,7 @@ HIGH_LATENCY = 15 * 60
 def check_queues(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the queues that starve, have stopped, or wait long for their limit."""
     for queue in snapshot.queues.values():
-        if preferred := snapshot.get_starving_behind(queue):
+        if preferred := queue.starving_behind:
             message = (
                 f"{queue.name} is starving: no job has started for {format_duration(queue.stalled_seconds)}, "
                 f"because the priority strategy serves {', '.join(preferred)} first"

@@ -121,11 +121,10 @@ def check_partition_health(snapshot: Snapshot) -> Iterator[Finding]:
 
 def _check_header_limits(snapshot: Snapshot) -> Iterator[Finding]:
     """Warn about tenants whose jobs set a fixed limit in several partitions, although producers keep them in one."""
-    parts = [each.snapshot for each in snapshot.partitions.values() if each.snapshot]
     for name in snapshot.queues:
         places = Counter(
             tenant.name
-            for part in parts
+            for part in snapshot.parts.values()
             if name in part.queues
             for tenant in part.queues[name].tenants.values()
             if tenant.limits[1].is_from_header and tenant.limits[1].percent is None

@@ -10,11 +10,11 @@ from __future__ import annotations
 import logging
 import math
 import sys
+import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from threading import Event, Thread
 from typing import Any, NamedTuple
 
 from celery import Celery, states
@@ -37,9 +37,6 @@ COUNT_KEYS = ("current", "done", "completed", "processed", "progress")
 PERCENT_KEYS = ("percent", "percentage", "process_percent")
 #: The metadata of these states is a result or an exception, of an attempt that has ended.
 ENDED_STATES = states.READY_STATES | {states.RETRY, states.IGNORED, states.REJECTED}
-
-#: The reads that have outlasted their callers.
-_overdue: list[_Read] = []
 
 
 class Report(NamedTuple):
@@ -84,11 +81,8 @@ def read_reports(app: Celery, task_ids: list[str], timeout: float = math.inf) ->
     """Return the reports that could be read in time."""
     if not task_ids or not (app.backend_cls or app.conf.result_backend):
         return dict.fromkeys(task_ids, Report())
-    for read in list(_overdue):
-        if not read.is_alive():
-            with suppress(ValueError):  # Another thread has removed it.
-                _overdue.remove(read)
-        elif read.app is app and time.monotonic() - read.started_at >= READ_TIMEOUT:
+    for read in threading.enumerate():
+        if isinstance(read, _Read) and read.app is app and time.monotonic() >= read.overdue_at:
             return {}  # The backend hangs. Each further caller would wait, and leave a thread behind.
     read = _Read(app, task_ids)
     read.start()
@@ -96,14 +90,12 @@ def read_reports(app: Celery, task_ids: list[str], timeout: float = math.inf) ->
         read.join(min(timeout, READ_TIMEOUT))
     finally:
         read.is_abandoned.set()
-    if read.is_alive():
-        _overdue.append(read)
-    elif read.backend is not None:
+    if not read.is_alive() and read.backend is not None:
         upstream.set_backend(app, read.backend)  # The next read reuses its connection.
     return dict(read.reports)
 
 
-class _Read(Thread):
+class _Read(threading.Thread):
     """Reads the backend for a waiting caller. Backends have no common timeout, and that of Redis is two minutes."""
 
     def __init__(self, app: Celery, task_ids: list[str]) -> None:
@@ -112,7 +104,7 @@ class _Read(Thread):
         #: The caller's backend, if it has one. Creating one may already connect, so that is left to this thread.
         self.backend: Any = upstream.get_existing_backend(app)
         self.reports: dict[str, Report] = {}
-        self.started_at, self.is_abandoned = time.monotonic(), Event()
+        self.overdue_at, self.is_abandoned = time.monotonic() + READ_TIMEOUT, threading.Event()
 
     def run(self) -> None:
         """Fill ``reports``."""

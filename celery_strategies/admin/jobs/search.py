@@ -109,11 +109,6 @@ class Search:
         self._was_rearranging = self._is_rearranging()
 
     @property
-    def examined(self) -> int:
-        """The number of jobs that the search has looked at."""
-        return sum(part.examined for part in self.parts)
-
-    @property
     def unknown_age(self) -> set[str]:
         """The fingerprints of the jobs that were left out only because their age is unknown."""
         return set[str]().union(*(part.unknown_age for part in self.parts))
@@ -171,7 +166,6 @@ class StoreSearch:
         }
         #: The queues to search.
         self.queues: list[str] = []
-        self.examined = 0
         self.unknown_age: set[str] = set()
         self._fragments, self._plain_ids = _get_fragments(selector), _get_plain_ids(selector)
         self.reader = MessageReader(store, max(self._fragments, key=len, default=b""))
@@ -286,7 +280,6 @@ class StoreSearch:
         """Return the selected jobs among some messages of a queue."""
         if time.monotonic() >= self._deadline:
             raise TimeoutError
-        self.examined += len(messages)
         jobs = []
         for message in self._filter_by_text(messages):
             job = self._build_job(queue, message)

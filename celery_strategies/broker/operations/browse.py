@@ -176,11 +176,7 @@ class MessageReader:
         while True:
             cursor, flat = self._execute("ZSCAN", key, cursor, *match, "COUNT", self._batch_size)
             self._adapt(flat[::2] or [b""])
-            yield [
-                ScheduledMessage(raw, priority, float(score) // 1 / 1000, member)
-                for member, score in _pairs(flat)
-                for priority, raw in [parse_scheduled_entry(member)]
-            ]
+            yield [_parse_scheduled(*pair) for pair in _pairs(flat)]
             if cursor == b"0":
                 return
 
@@ -194,11 +190,7 @@ class MessageReader:
             if not (members := flat[::2]):
                 return
             self._adapt(members)
-            entries = zip(map(parse_scheduled_entry, members), flat[1::2], members, strict=True)
-            yield [
-                ScheduledMessage(raw, priority, float(score) // 1 / 1000, member)
-                for (priority, raw), score, member in entries
-            ]
+            yield [_parse_scheduled(*pair) for pair in _pairs(flat)]
             for candidates in (members[-1:], members):
                 scores = self._execute("ZMSCORE", key, *candidates)
                 if kept := [each for each, score in zip(candidates, scores, strict=True) if score]:
@@ -257,6 +249,12 @@ class MessageReader:
 def _pairs(flat: Sequence[bytes]) -> Iterable[tuple[bytes, bytes]]:
     """Return the pairs of a reply that alternates between names and values."""
     return zip(flat[::2], flat[1::2], strict=True)
+
+
+def _parse_scheduled(member: bytes, score: bytes) -> ScheduledMessage:
+    """Parse a member of a ``scheduled`` set."""
+    priority, raw = parse_scheduled_entry(member)
+    return ScheduledMessage(raw, priority, float(score) // 1 / 1000, member)
 
 
 def _parse_dead_letter(queue: str, entry_id: bytes, flat: Sequence[bytes]) -> FailedMessage:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import uuid
 from collections import defaultdict
-from typing import NamedTuple
 
 from celery_strategies.broker.batching import scan_keys
 from celery_strategies.broker.models import QueueOptions, QueueSpec, SubqueueId, WorkerInfo
@@ -16,54 +15,14 @@ from celery_strategies.broker.store import Store
 PROBE_QUEUE = "strategies-doctor"
 
 
-class ServerInfo(NamedTuple):
-    """The parts of Redis's ``INFO`` that matter for a broker."""
-
-    version: str
-    #: ``host:port`` of the primary, if this server is a replica.
-    replica_of: str | None
-    eviction_policy: str
-    has_memory_limit: bool
-    is_full: bool
-    #: Whether the last RDB save or AOF write failed.
-    persistence_failed: bool
-    #: Whether an append-only file or a replica outlasts a crash. Many hosted servers offer only the latter.
-    is_durable: bool
-    #: The open connections, and the most that the server accepts. That is 0 if it does not tell.
-    clients: int
-    max_clients: int
-
-    def describe_eviction(self) -> str | None:
-        """Return what the server does when it is full, or None if it evicts nothing."""
-        if self.eviction_policy.startswith("allkeys"):
-            return "evicts jobs"
-        if self.eviction_policy.startswith("volatile"):
-            return "keeps its jobs, but forgets rates, back-offs, unique keys, crash counts, and any results and chords"
-        return None if self.eviction_policy == "noeviction" else "may evict jobs"
-
-
-def get_server_info(store: Store) -> ServerInfo:
-    """Return the server's version, role, eviction settings, persistence status and connections.
+def get_server_info(store: Store) -> dict[str, str]:
+    """Return the fields of ``INFO``. A hosted server may leave out some.
 
     Raises:
         ResponseError: The server refuses ``INFO``.
     """
     lines = store.connection.execute("INFO").decode().splitlines()
-    info = dict(line.split(":", 1) for line in lines if ":" in line)
-    primary = f"{info.get('master_host')}:{info.get('master_port')}"
-    statuses = (info.get("rdb_last_bgsave_status"), info.get("aof_last_write_status"))
-    used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
-    return ServerInfo(
-        version=info["redis_version"],
-        replica_of=primary if info.get("role") == "slave" else None,
-        eviction_policy=info.get("maxmemory_policy", "unknown"),
-        has_memory_limit=info.get("maxmemory") != "0",
-        is_full=0 < int(info.get("maxmemory", 0)) < used,
-        persistence_failed="err" in statuses,
-        is_durable=info.get("aof_enabled") != "0" or info.get("connected_slaves", "0") != "0",
-        clients=int(info.get("connected_clients", 0)),
-        max_clients=int(info.get("maxclients", 0)),
-    )
+    return dict(line.split(":", 1) for line in lines if ":" in line)
 
 
 def requires_full_coverage(store: Store) -> bool | None:

@@ -14,6 +14,7 @@ from celery_strategies.admin import (
     Snapshot,
 )
 from celery_strategies.admin.formatting import format_audit_details
+from celery_strategies.admin.snapshot import JobCounts
 from celery_strategies.web.context import get_dashboard, get_snapshot
 from celery_strategies.web.parameters import Filters, build_selector, get_filters, get_integer
 from celery_strategies.web.rendering import render
@@ -116,5 +117,4 @@ def _count_by_state(snapshot: Snapshot, filters: Filters) -> dict[str, int] | No
     names = filters.get("queue", list(snapshot.queues))
     if filters.keys() - {"queue", "state"} or set(names) - snapshot.queues.keys():
         return None
-    queues = [snapshot.queues[name] for name in names]
-    return {state.value: sum(queue.counts[state] for queue in queues) for state in JobState}
+    return vars(JobCounts.add_up(snapshot.queues[name].counts for name in names))

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 from flask import Blueprint, Response, abort, request
 
-from celery_strategies.admin import FailureGroup, JobSelector, JobState
+from celery_strategies.admin import FailureGroup, JobSelector
 from celery_strategies.admin.latency import get_oldest
-from celery_strategies.admin.snapshot import Task
+from celery_strategies.admin.snapshot import JobCounts, Task
 from celery_strategies.admin.tenants import build_rows, build_summary
 from celery_strategies.web import columns
 from celery_strategies.web.charts import Charts
@@ -33,7 +33,7 @@ def overview() -> Response:
     return render(
         "overview.html",
         tenants=build_summary(tenants, charts.colors) if has_tenants else None,
-        counts={state.value: sum(queue.counts[state] for queue in queues) for state in JobState},
+        counts=vars(JobCounts.add_up(queue.counts for queue in queues)),
         latency=get_oldest(queue.latency for queue in queues),
         workers=workers,
         charts=charts,
