@@ -17,7 +17,6 @@ from typing import Any, NamedTuple, TypeVar
 
 from celery_strategies.broker.batching import execute_batched
 from celery_strategies.broker.connection import Command
-from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.usage.encoding import decode_counts, decode_report
 from celery_strategies.broker.usage.ledger import (
@@ -101,7 +100,7 @@ def fold_reports(store: Store, queue: str) -> Iterator[None]:
     for report in ledger.reports:
         ledger.add(report)
         yield
-    now = get_time(store)
+    now = int(store.connection.execute("TIME")[0])
     encoded: dict[str | int, bytes] = {"counters": ledger.counters.encode()}
     for timeline in ledger.timelines:
         encoded[timeline.resolution.interval] = timeline.encode(now)
