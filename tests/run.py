@@ -22,7 +22,7 @@ def main() -> None:
     tier.add_argument("--gate", action="store_true", help="run the slow tests in tests/gate.txt")
     tier.add_argument("--full", action="store_true", help="run all tests")
     options, arguments = parser.parse_known_args()
-    environment.activate("test")
+    environment.activate(group="test")
     os.chdir(environment.ROOT)
 
     # An option's value may be a path too, as in `--junitxml report.xml`.

@@ -19,17 +19,19 @@ ROOT = Path(__file__).resolve().parent.parent
 VENV = ROOT / ".venv"
 #: Set this environment variable to use the running interpreter and its packages instead of ``.venv``.
 NO_VENV = "CELERY_STRATEGIES_NO_VENV"
+ALL_EXTRAS = "asyncio,gevent,eventlet,metrics,web"
 
 
 class InstallError(Exception):
     """A required program or package could not be installed."""
 
 
-def activate(extra: str | None = None) -> None:
+def activate(extra: str | None = None, *, group: str | None = None) -> None:
     """Restart the running script inside ``.venv``, with the package and a ``redis-server`` available.
 
     Args:
-        extra: An extra from ``setup.cfg`` to install as well, such as ``"test"``.
+        extra: An extra from ``setup.cfg`` to install as well, such as ``"web"``.
+        group: A dependency group from ``pyproject.toml``, which is installed with all extras.
 
     Raises:
         SystemExit: Python is too old, or an installation failed.
@@ -43,7 +45,7 @@ def activate(extra: str | None = None) -> None:
     try:
         if NO_VENV not in os.environ:
             create_venv()
-            install_project(extra)
+            install_project(ALL_EXTRAS if group else extra, group)
         if not shutil.which("redis-server"):
             install_redis(prefix)
     except InstallError as error:
@@ -69,16 +71,19 @@ def create_venv() -> None:
     run(python, wheel / "pip", "install", "--no-index", wheel)
 
 
-def install_project(extra: str | None) -> None:
-    """Install the package and *extra* into ``.venv``, unless that was done for the current ``setup.cfg``."""
-    metadata = (ROOT / "setup.cfg").read_text()
-    stamp = VENV / f"installed-{extra or 'base'}.cfg"
+def install_project(extra: str | None, group: str | None) -> None:
+    """Install the package, *extra* and *group* into ``.venv``, unless that was done for the current requirements."""
+    metadata = "".join((ROOT / name).read_text() for name in ("setup.cfg", "pyproject.toml"))
+    stamp = VENV / f"installed-{group or extra or 'base'}.cfg"
     if stamp.exists() and stamp.read_text() == metadata:
         return
     report(f"Installing Python packages into {VENV}. This may take a minute.")
-    requirement = f"{ROOT}[{extra}]" if extra else ROOT
     # Most modules are never imported, so compiling on first import is much faster.
-    run(VENV / "bin" / "python", "-m", "pip", "install", "--no-compile", "--editable", requirement)
+    install = [str(VENV / "bin" / "python"), "-m", "pip", "install", "--no-compile"]
+    if group:
+        run(*install, "pip>=25.1")  # The first that knows --group.
+        install += ["--group", f"{ROOT / 'pyproject.toml'}:{group}"]
+    run(*install, "--editable", f"{ROOT}[{extra}]" if extra else ROOT)
     stamp.write_text(metadata)
 
 
@@ -187,4 +192,4 @@ def report(message: str) -> None:
 
 
 if __name__ == "__main__":
-    activate("dev")
+    activate(group="dev")
