@@ -1,25 +1,20 @@
 """Measure what a job costs Redis, the workers and the producer, beside other libraries or another commit.
 
-    python3 benchmarks/cost.py [SCENARIO ...] [--systems NAME ...] [--rounds N] [--against COMMIT] [--write]
-
 near-empty       3 idle workers of 4 slots get 100 jobs a second, at random times
 near-empty-50    the same with 50 workers of 2 slots, one system after the other
 saturated        a worker of 4 slots empties a backlog, and is the bottleneck
 five-queues      the same from five queues
 production       one queue, with stored results, task events, late acks and INFO logging
-redis-bound      32 slots empty a backlog, and Redis runs only when all of them wait for it
 
 Each system has its own Redis, workers and producer. After a warm-up they take turns, and figures and ratios are
 medians over the rounds. The run fails unless every job runs exactly once.
-Everything takes about 15 minutes, and needs Linux and a machine that does nothing else.
+Everything takes about ten minutes.
 """
 
 from __future__ import annotations
 
 import argparse
 import compileall
-import math
-import signal
 import sys
 import tempfile
 from collections.abc import Mapping
@@ -28,16 +23,10 @@ from importlib.metadata import version
 from pathlib import Path
 from statistics import median
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path[0] = str(ROOT)
-
-from tools import environment  # noqa: E402
-
-if __name__ == "__main__":
-    environment.activate("benchmarks")
-
-from benchmarks.fleet import Figures, Fleet, Scenario, measure_idle_rates  # noqa: E402
-from benchmarks.tables import describe_machine, format_table, write_sections  # noqa: E402
+from benchmarks.fleet import Figures, Fleet, Scenario, measure_idle_rates
+from benchmarks.tables import describe_machine, format_table, write_sections
+from benchmarks.workers import ROOT
+from tools import environment
 
 SYSTEMS = {
     "celery": "stock Celery",
@@ -48,15 +37,27 @@ SYSTEMS = {
     "huey": "Huey",
     "dramatiq": "Dramatiq",
     "bullmq": "BullMQ",
+    "potatoq": "potatoq",
 }
-OURS, PEERS = ("plain", "fair", "recommended", "stock-producer"), ("huey", "dramatiq", "bullmq")
+OURS, PEERS = (
+    ("plain", "fair", "recommended", "stock-producer"),
+    ("huey", "dramatiq", "bullmq", "potatoq"),
+)
 SCENARIOS = {
     "near-empty": Scenario(3, 4, tuple(SYSTEMS), jobs=200, rate=100),
     "near-empty-50": Scenario(50, 2, ("celery", *OURS), jobs=200, rate=100),
-    "saturated": Scenario(1, 4, ("celery", "plain", "fair", *PEERS), jobs=300, rounds=31),
+    "saturated": Scenario(1, 4, ("celery", "plain", "recommended", *PEERS), jobs=300, rounds=15),
     "five-queues": Scenario(1, 4, ("celery", "fair", "recommended"), jobs=300, rounds=15, queues=5),
-    "production": Scenario(1, 4, ("celery", "plain", "fair"), jobs=200, rounds=31, production=True),
-    "redis-bound": Scenario(1, 32, ("plain", "fair"), jobs=640, redis_bound=True),
+    "production": Scenario(
+        1, 4, ("celery", "plain", "recommended"), jobs=200, rounds=15, production=True
+    ),
+}
+NAMES = tuple(SCENARIOS)
+#: The figures that docs/performance.md shows.
+PAGE_FIGURES = {
+    "near-empty": ("redis_us", "worker_us", "p50_ms", "idle_commands"),
+    "saturated": ("redis_us", "jobs_per_second", "worker_mb"),
+    "production": ("redis_us", "jobs_per_second"),
 }
 #: The label and the number of decimals of each figure.
 FIGURES = {
@@ -75,8 +76,6 @@ FIGURES = {
     "jobs_per_second": ("jobs a second", 0),
     "redis_percent": ("Redis load, % of a core", 0),
 }
-#: The share of a core up to which the sizing table loads Redis.
-REDIS_LOAD = 0.6
 
 #: The rounds of each system in one scenario. A system at the commit of ``--against`` has an "@" after its name.
 Samples = dict[str, list[Figures]]
@@ -84,6 +83,7 @@ Samples = dict[str, list[Figures]]
 
 def export_package(commit: str, folder: Path) -> Path:
     """Install the package of a commit, with its own entry points, into *folder*, and return that."""
+    commit = environment.run("git", "-C", ROOT, "rev-parse", commit).strip()
     requirement = f"git+{ROOT.as_uri()}@{commit}"
     environment.run(sys.executable, "-m", "pip", "install", "--no-deps", "-t", folder, requirement)
     return folder
@@ -169,79 +169,49 @@ def format_changes(results: Mapping[str, Samples], commit: str) -> str:
     return format_table((f"ratio to {commit}", *header), rows)
 
 
-def format_sizing(results: Mapping[str, Samples]) -> str:
-    """Return the shards and the worker cores for some rates, from the CPU time for each job."""
-    cases = {
-        "near-empty": ("near-empty", "plain"),
-        "near-empty, fair share": ("near-empty", "fair"),
-        "saturated": ("saturated", "plain"),
-        "saturated, fair share": ("saturated", "fair"),
-        "production, fair share": ("production", "fair"),
-    }
-    rates, rows = (1000, 5000, 20_000), []
-    for label, (scenario, system) in cases.items():
-        shard_rate = REDIS_LOAD * 1e6 / summarize(results[scenario], system, "redis_us")
-        core_rate = 1e6 / summarize(results[scenario], system, "worker_us")
-        sizes = (
-            f"shards: {math.ceil(rate / shard_rate)}, worker cores: {math.ceil(rate / core_rate)}"
-            for rate in rates
-        )
-        rows.append((label, f"{round(shard_rate, -2):,.0f}", *sizes))
-    header = ("", "jobs a second for one shard", *(f"{rate:,} jobs a second" for rate in rates))
-    return format_table(header, rows)
-
-
 def write_page(results: Mapping[str, Samples]) -> None:
-    """Rewrite the tables on cost in docs/performance.md."""
+    """Rewrite the tables of these scenarios in docs/performance.md."""
     peers = ", ".join(f"{SYSTEMS[name]} {version(name)}" for name in PEERS)
-    method = (
-        "Figures are medians over the rounds. Ratios are taken in each round, and are medians too."
-    )
-    write_sections(
-        {
-            "cost-machine": f"{describe_machine()} The other libraries are {peers}. {method}",
-            **{name: format_scenario(samples) for name, samples in results.items()},
-            "sizing": format_sizing(results),
-        }
-    )
+    sections = {"machine": f"{describe_machine()} The other libraries are {peers}."}
+    for name in results.keys() & PAGE_FIGURES.keys():
+        samples, figures = results[name], PAGE_FIGURES[name]
+        rows = [
+            (
+                SYSTEMS[system],
+                *(f"{summarize(samples, system, each):,.{FIGURES[each][1]}f}" for each in figures),
+            )
+            for system in ("celery", "plain", "recommended", *PEERS)
+            if system in samples
+        ]
+        sections[name] = format_table(("", *(FIGURES[each][0] for each in figures)), rows)
+    write_sections(sections)
 
 
-def parse_arguments() -> argparse.Namespace:
-    """Return the options of the command line."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
-    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help="default: all")
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of this benchmark."""
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
-    parser.add_argument("--rounds", type=int, help="default: 7 to 31, by scenario")
+    parser.add_argument("--rounds", type=int, help="default: 7 or 15, by scenario")
     parser.add_argument("--jobs", type=int, help="in each round; default: a few hundred")
     parser.add_argument("--pool", choices=("prefork", "threads"), default="prefork")
     parser.add_argument("--against", metavar="COMMIT", default="", help="also run its package")
-    parser.add_argument("--write", action="store_true", help="rewrite docs/performance.md")
-    args = parser.parse_args()
-    if unknown := set(args.scenarios) - SCENARIOS.keys():
-        parser.error(f"no such scenario: {' '.join(sorted(unknown))}")
-    is_partial = args.scenarios or set(args.systems) != SYSTEMS.keys() or args.pool != "prefork"
-    if args.write and is_partial:
-        parser.error("--write needs all scenarios and systems, and the default pool")
-    return args
+    parser.add_argument("--delay-ms", type=float, default=0, help="added to each round trip")
 
 
-def main() -> None:
+def run(args: argparse.Namespace) -> None:
     """Run the selected scenarios, and print their tables."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Run the cleanup on SIGTERM too.
-    args, results = parse_arguments(), {}
+    results = {}
     with tempfile.TemporaryDirectory() as folder:
         other = export_package(args.against, Path(folder)) if args.against else None
         for source in filter(None, (ROOT, other)):
             # A worker that compiles the package itself keeps more memory.
             compileall.compile_dir(source / "celery_strategies", quiet=1)
-        for name in args.scenarios or SCENARIOS:
+        for name in args.names or SCENARIOS:
             scenario = SCENARIOS[name]
             scenario = scenario._replace(
                 jobs=args.jobs or scenario.jobs,
                 rounds=args.rounds or scenario.rounds,
                 pool=args.pool,
+                delay_ms=args.delay_ms,
             )
             sources = {}
             for system in (each for each in scenario.systems if each in args.systems):
@@ -255,7 +225,3 @@ def main() -> None:
         print(f"{format_changes(results, args.against)}\n")
     if args.write:
         write_page(results)
-
-
-if __name__ == "__main__":
-    main()

@@ -39,6 +39,13 @@ elif LIBRARY == "dramatiq":
 
     dramatiq.set_broker(RedisBroker(url=URL))
     send = dramatiq.actor(job).send
+elif LIBRARY == "potatoq":
+    from potatoq import Potatoq
+
+    app = Potatoq("jobs", broker=URL)
+    # By default it replaces its processes, whose CPU time the benchmark would then miss.
+    app.conf.update(task_ignore_result=True, worker_max_tasks_per_child=10**9)
+    send = app.task(name="job")(job).delay
 elif LIBRARY == "bullmq":
     import bullmq
 

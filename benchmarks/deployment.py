@@ -1,7 +1,5 @@
 """Run a day of the reference deployment on stock Celery and here, and compare the delays of its tenants.
 
-    python3 benchmarks/deployment.py [--plot FILE]
-
 It takes under three minutes. example_project/saas.py and load.py define the deployment. A job's delay is the time from
 its request until its end, less its own work, so it includes the waits after yields and retries. The script fails if a
 job or a page of an export is missing.
@@ -11,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import signal
 import sys
 import tempfile
 import time
@@ -21,12 +18,9 @@ from multiprocessing import get_context
 from pathlib import Path
 from statistics import quantiles
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path[:1] = [str(ROOT), str(ROOT / "example_project")]
+from processes import TIMEOUT, run_redis
 
-from processes import TIMEOUT, run_redis  # noqa: E402
-
-from tools import environment  # noqa: E402
+from benchmarks.tables import PAGE, format_table, write_sections
 
 #: The pool and the color of each contender.
 CONTENDERS = {
@@ -74,7 +68,7 @@ def summarize(delays: list[float]) -> str:
 
 def draw(results: Mapping[str, Delays], path: Path) -> None:
     """Save a plot with the distribution of each kind of delay."""
-    from matplotlib import rcParams  # Not installed with --no-plot.
+    from matplotlib import rcParams  # Slow to import, and only needed here.
     from matplotlib.figure import Figure
     from matplotlib.ticker import PercentFormatter
 
@@ -93,18 +87,8 @@ def draw(results: Mapping[str, Delays], path: Path) -> None:
     figure.savefig(path, dpi=120)
 
 
-def main() -> None:
+def run(args: argparse.Namespace) -> None:
     """Measure both contenders, and print the results."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Run the cleanup on SIGTERM too.
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
-    parser.add_argument(
-        "--plot", type=Path, nargs="+", default=[ROOT / "docs/pictures/deployment.svg"]
-    )
-    parser.add_argument("--no-plot", dest="plot", action="store_const", const=[])
-    args = parser.parse_args()
-    environment.activate("benchmarks" if args.plot else None)
     results = {}
     for name, (pool, _) in CONTENDERS.items():
         with ProcessPoolExecutor(1, get_context("spawn")) as executor:
@@ -114,10 +98,12 @@ def main() -> None:
             print(
                 f"  {TITLES[kind]:18} {summarize(delays)}, longest {max(delays):.2f} s", flush=True
             )
-    for path in args.plot:
+    if args.write:
+        rows = [
+            (title, *(summarize(each[kind]) for each in results.values()))
+            for kind, title in TITLES.items()
+        ]
+        write_sections({"deployment": format_table(("Total delay", *results), rows)})
+    for path in filter(None, [args.plot, args.write and PAGE.parent / "pictures/deployment.svg"]):
         draw(results, path)
         print(f"Wrote {path}")
-
-
-if __name__ == "__main__":
-    main()

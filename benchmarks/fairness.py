@@ -1,12 +1,11 @@
-"""Replay logs of jobs on real workers, and compare how long light tenants wait here and on stock Celery.
+"""Compare how long light tenants wait here and on stock Celery.
 
-    python3 benchmarks/fairness.py [--log FILE [--every 16] [--speed 4000] [--slots 64] [--workers 1]] [CASE ...]
-
-The built-in cases take about four minutes, and need a machine that does nothing else. FILE is a CSV file with the
-columns submit_s, tenant and run_s, as for `celery strategies simulate`. Its jobs sleep on thread slots.
+By default, this runs the reference deployment, which takes three minutes. The other cases take a minute each.
+The file of --log has the columns submit_s, tenant and run_s, as for `celery strategies simulate`.
+Its jobs sleep on thread slots.
 
 Our workers have the settings of `setup()`. With --resumable, there is a third run in which
- the jobs call `checkpoint()` every 0.1 s of real time, and may yield at each.
+the jobs call `checkpoint()` every 0.1 s of real time, with a time slice of 1 s.
 
 A light tenant uses less than an equal part of all run time. A run lasts until all their jobs have started.
 """
@@ -15,34 +14,24 @@ from __future__ import annotations
 
 import argparse
 import math
-import signal
 import sys
-import tempfile
 import time
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import ExitStack, closing
-from functools import partial
+from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-HERE = Path(__file__).resolve().parent
-sys.path[0] = str(HERE.parent)
+from celery import Celery
 
-from tools import environment  # noqa: E402
+from benchmarks import deployment
+from benchmarks.workers import STARTS_KEY, run_redis, run_worker
+from celery_strategies.errors import StrategiesError
+from celery_strategies.settings.loader import RECOMMENDED
+from celery_strategies.simulation.replay import LoggedJob, Waits, find_light_tenants, read_log
+from tests.support.waiting import wait_until
 
-if __name__ == "__main__":
-    environment.activate("test" if "--no-plot" in sys.argv else "benchmarks")
-
-from celery import Celery  # noqa: E402
-
-from benchmarks import speed  # noqa: E402
-from celery_strategies.errors import StrategiesError  # noqa: E402
-from celery_strategies.simulation.replay import LoggedJob, Waits, find_light_tenants, read_log  # noqa: E402
-from tests.support.redis_server import RedisServer  # noqa: E402
-from tests.support.waiting import wait_until  # noqa: E402
-
-STARTS_KEY = "benchmark:starts"
+NAMES = ("deployment", "flood", "trickle", "long")
 #: The seconds for which the built-in cases publish.
 DURATION = 25
 
@@ -52,15 +41,15 @@ class Contender(NamedTuple):
 
     label: str
     color: str
-    #: The name of the worker in ``speed.build_tools``, and of the task in ``jobs.py``.
-    worker: str
+    is_stock: bool = False
+    #: The name of a task in ``jobs.py``.
     task: str = "logged_job"
 
 
 CONTENDERS = (
-    Contender("stock Celery", "#9aa0a6", "celery"),
-    Contender("celery-strategies", "#2f6fde", "tenants"),
-    Contender("with checkpoints", "#e07b00", "tenants", "sliced_job"),
+    Contender("stock Celery", "#9aa0a6", is_stock=True),
+    Contender("celery-strategies", "#2f6fde"),
+    Contender("resumable jobs", "#e07b00", task="sliced_job"),
 )
 
 
@@ -141,20 +130,14 @@ def measure(case: Case, contender: Contender) -> Result:
     numbers = [number for number, job in enumerate(case.jobs) if job.tenant in light or not light]
     queues = ",".join(dict.fromkeys(job.queue for job in case.jobs))
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        server = stack.enter_context(closing(RedisServer(folder)))
+        server = stack.enter_context(run_redis())
         app = stack.enter_context(Celery(broker=server.url, set_as_current=False))
         for index in range(case.workers):
             slots = len(range(index, case.slots, case.workers))
-            command, env = speed.build_tools(slots)[f"{contender.worker} {case.pool}"]
-            tool = speed.Tool(
-                (*command, "-Q", queues, "-n", str(index)), {**env, "BENCHMARK_MARK_READY": "1"}
-            )
-            process = stack.enter_context(
-                speed.run_worker(tool, server.url, folder / f"{index}.log")
-            )
-            assert server.client.blpop([speed.TIMES_KEY], 30), "the worker has not started"
-            wait_until(partial(speed.is_idle, process), "the worker has finished starting", 30)
+            ours = {**RECOMMENDED, "strategies_pool": case.pool}
+            options = {"pool": case.pool} if contender.is_stock else ours
+            stack.enter_context(run_worker(server, slots, "-Q", queues, **options))
+        time.sleep(2)  # The workers' other processes are still starting.
         published = publish(app, case, contender.task)
         wait_until(
             lambda: all(server.client.hmget(STARTS_KEY, numbers)), "the jobs start", 600, 0.5
@@ -187,7 +170,7 @@ def format_time(seconds: float) -> str:
 
 def draw(results: Mapping[str, Mapping[Contender, Result]], path: Path) -> None:
     """Save a plot with a panel for each title, and in each a dot for each job of a light tenant."""
-    from matplotlib.figure import Figure  # Not installed with --no-plot.
+    from matplotlib.figure import Figure  # Slow to import, and only needed here.
 
     figure = Figure(figsize=(8, 3.1 * len(results)), layout="constrained")
     axes = figure.subplots(len(results), squeeze=False)[:, 0]
@@ -213,37 +196,31 @@ def draw(results: Mapping[str, Mapping[Contender, Result]], path: Path) -> None:
     figure.savefig(path, dpi=120)
 
 
-def main() -> None:
-    """Replay the cases selected on the command line, and print the results."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Run the cleanup on SIGTERM too.
-    cases = build_cases()
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
-    parser.add_argument(
-        "cases", nargs="*", metavar="CASE", help=f"default without --log: {' '.join(cases)}"
-    )
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of this benchmark."""
     parser.add_argument("--log", type=Path, help="replay this file")
     parser.add_argument(
-        "--every", type=int, default=16, help="replay only every Nth job of the file"
+        "--every", type=int, default=1, help="replay only every Nth job of the file"
     )
-    parser.add_argument("--speed", type=float, default=4000, help="how many times as fast")
+    parser.add_argument("--speed", type=float, default=100, help="how many times as fast")
     parser.add_argument("--slots", type=int, default=64, help="for the file")
     parser.add_argument("--workers", type=int, default=1, help="that share those slots")
     parser.add_argument("--period", type=float, nargs=2, default=(0, math.inf), help="of submit_s")
     parser.add_argument("--resumable", action="store_true")
     parser.add_argument("--title", help="of the file's plot")
-    parser.add_argument("--plot", type=Path, default=Path("fairness.png"))
-    parser.add_argument("--no-plot", dest="plot", action="store_const", const=None)
-    args = parser.parse_args()
-    if unknown := set(args.cases) - cases.keys():
-        parser.error(f"unknown case: {', '.join(sorted(unknown))}")
-    selected = [cases[name] for name in args.cases or (() if args.log else cases)]
+    parser.add_argument("--plot", type=Path, help="save a plot to this file")
+
+
+def run(args: argparse.Namespace) -> None:
+    """Run the selected cases, and print the results."""
+    selected = [case for name, case in build_cases().items() if name in args.names]
+    if "deployment" in args.names or not (selected or args.log):
+        deployment.run(args)
     if args.log:
         try:
             jobs = read_log(args.log)[:: args.every]
         except StrategiesError as error:
-            parser.error(str(error))
+            sys.exit(str(error))
         light, (start, end) = find_light_tenants(jobs), args.period
         jobs = [job for job in jobs if start <= job.submitted_at < end]
         title = args.title or args.log.name
@@ -258,10 +235,6 @@ def main() -> None:
             p50, p95 = map(format_time, result.percentiles)
             used = f"slots used {result.utilization:.0%}"
             print(f"  {contender.label:18} p50 {p50:13} p95 {p95:13} {used}", flush=True)
-    if args.plot:
+    if args.plot and results:
         draw(results, args.plot)
         print(f"Wrote {args.plot}")
-
-
-if __name__ == "__main__":
-    main()

@@ -5,20 +5,22 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from itertools import accumulate
 from pathlib import Path
 from random import Random
 from statistics import median, quantiles
 from typing import Any, NamedTuple
 
-from tests.support.redis_server import RedisServer
+import psutil
+
+from benchmarks.workers import run_redis
+from tests.support.processes import ProcessTree, get_cpu_time
+from tests.support.proxy import Proxy
 from tests.support.waiting import wait_until
 
 HERE = Path(__file__).resolve().parent
@@ -47,8 +49,8 @@ class Scenario(NamedTuple):
     rate: float | None = None
     #: Store results, send task events, ack late and log at INFO.
     production: bool = False
-    #: Let requests pile up before Redis runs, as they do on a server that is the bottleneck.
-    redis_bound: bool = False
+    #: Added to each round trip to Redis.
+    delay_ms: float = 0
     pool: str = "prefork"
     queues: int = 1
 
@@ -76,6 +78,9 @@ def build_commands(system: str, scenario: Scenario) -> list[tuple[str, ...]]:
     elif system == "dramatiq":
         processes, threads = ("1", slots) if has_threads else (slots, "1")
         command = ("-m", "dramatiq", "cost_jobs", "-p", processes, "-t", threads)
+    elif system == "potatoq":
+        sizes = ("-c", "1", "--threads", slots) if has_threads else ("-c", slots)
+        command = ("-m", "potatoq", "-A", "cost_jobs", "worker", "-l", "WARNING", *sizes)
     elif system == "bullmq":
         command = ("-c", f"import cost_jobs; cost_jobs.run_bullmq_worker({slots})")
     else:
@@ -105,60 +110,17 @@ def build_settings(system: str, scenario: Scenario, url: str) -> dict[str, Any]:
     return settings
 
 
-def find_family(roots: Sequence[int]) -> list[int]:
-    """Return the ids of some processes and of all their descendants."""
-    children: dict[int, list[int]] = {}
-    for folder in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            parent = (folder / "stat").read_text().rpartition(")")[2].split()[1]
-            children.setdefault(int(parent), []).append(int(folder.name))
-    family = list(roots)
-    for pid in family:
-        family.extend(children.get(pid, ()))
-    return family
-
-
-def get_cpu_time(pid: int) -> float:
-    """Return the seconds of user and system CPU of all threads of a process.
-
-    This is Linux's ``clock_getcpuclockid``. The times in ``/proc`` have steps of 10 ms, more than an idle worker uses.
-    """
-    return time.clock_gettime(~pid << 3 | 2)
-
-
-def get_pss_mb(pid: int) -> float:
-    """Return the proportional set size of a process, in which a shared page counts in part."""
-    text = Path(f"/proc/{pid}/smaps_rollup").read_text()
-    return int(text.partition("Pss:")[2].split()[0]) / 1024
-
-
-def is_runnable(pid: int) -> bool:
-    """Return whether a thread of a process is running, or waits for a core."""
-    states = (
-        path.read_text().rpartition(")")[2] for path in Path(f"/proc/{pid}").glob("task/*/stat")
-    )
-    return any(state.startswith(" R") for state in states)
-
-
-def send_signal(pids: Sequence[int], signum: int) -> None:
-    """Send a signal to those of some processes that still exist."""
-    for pid in pids:
-        with suppress(ProcessLookupError):
-            os.kill(pid, signum)
-
-
-def kill_family(pid: int) -> None:
-    """Kill the leader of a process group, its descendants, and any orphans in its group."""
-    send_signal([*find_family([pid]), -pid], signal.SIGKILL)
-
-
 class Fleet:
     """Processes that run until *stack* closes, and import ``celery_strategies`` from the directory *source*."""
 
     def __init__(self, stack: ExitStack, system: str, scenario: Scenario, source: Path) -> None:
         self.system, self.scenario = system, scenario
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        self._server = stack.enter_context(closing(RedisServer(folder)))
+        self._server = stack.enter_context(run_redis())
+        folder, url = self._server.folder, self._server.url
+        if scenario.delay_ms:
+            proxy = stack.enter_context(closing(Proxy(lambda: self._server.port)))
+            url, proxy.latency = proxy.url, scenario.delay_ms / 2000
+            proxy.set_mode("slow")
         self._output = folder / "output.log"
         self._log = stack.enter_context((folder / "jobs.log").open("w+"))
         self._tail = stack.enter_context((folder / "jobs.log").open("rb"))
@@ -169,30 +131,23 @@ class Fleet:
             "PYTHONPATH": str(source),
             "BENCHMARK_LIBRARY": system,
             "BENCHMARK_LOG": self._log.name,
-            "BENCHMARK_REDIS": self._server.url,
-            "BENCHMARK_SETTINGS": json.dumps(build_settings(system, scenario, self._server.url)),
+            "BENCHMARK_REDIS": url,
+            "BENCHMARK_SETTINGS": json.dumps(build_settings(system, scenario, url)),
         }
-        output = stack.enter_context(self._output.open("a"))
 
-        def start(arguments: Sequence[str], **streams: Any) -> subprocess.Popen[str]:
-            process = subprocess.Popen(
-                [sys.executable, *arguments],
-                cwd=HERE,
-                env=env,
-                stderr=output,
-                text=True,
-                start_new_session=True,
-                **streams,
+        def start(arguments: Sequence[str], **streams: Any) -> ProcessTree:
+            tree = ProcessTree(
+                [sys.executable, *arguments], self._output, env, cwd=HERE, text=True, **streams
             )
-            stack.enter_context(process)
-            stack.callback(kill_family, process.pid)
-            return process
+            return stack.enter_context(closing(tree))
 
-        self._workers = [start(each, stdout=output) for each in build_commands(system, scenario)]
+        self._workers = [start(each) for each in build_commands(system, scenario)]
         if system == "stock-producer":
             env["BENCHMARK_LIBRARY"] = "celery"
         program = "import cost_jobs; cost_jobs.run_producer()"
-        self._producer = start(("-c", program), stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self._producer = start(
+            ("-c", program), stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        ).process
 
     def warm_up(self) -> None:
         """Run jobs until every slot has had one, so that no round pays for imports or connections."""
@@ -210,7 +165,7 @@ class Fleet:
             wait_until(
                 has_used_every_slot, f"every slot of {self.system} has run a job", TIMEOUT_SECONDS
             )
-        self._pids = find_family([worker.pid for worker in self._workers])
+        self._pids = [pid for worker in self._workers for pid in worker.find_pids()]
 
     def measure(self, seed: int) -> Figures:
         """Run one round. A *seed* gives every system the same times of arrival."""
@@ -222,7 +177,9 @@ class Fleet:
             after = self.read_counters()
         figures |= {name: (after[name] - before[name]) / count for name in before}
         if not self.scenario.is_large:
-            figures["worker_mb"] = sum(map(get_pss_mb, self._pids)) / self.scenario.workers
+            # The proportional set size, in which a shared page counts in part.
+            size = sum(psutil.Process(pid).memory_full_info().pss for pid in self._pids)
+            figures["worker_mb"] = size / 2**20 / self.scenario.workers
         return figures
 
     def read_starts(self) -> list[Start]:
@@ -243,7 +200,7 @@ class Fleet:
             "commands": sum(each["calls"] for each in stats.values()),
             "script_calls": sum(each["calls"] for each in scripts),
             "script_us": sum(each["usec"] for each in scripts),
-            "worker_us": sum(map(get_cpu_time, self._pids)) * 1e6,
+            "worker_us": get_cpu_time(*self._pids) * 1e6,
         }
 
     def _run_trickle(self, count: int, rate: float, seed: int) -> Figures:
@@ -266,12 +223,6 @@ class Fleet:
             cpu = self._publish([0] * count)
             full, published = self._get_redis_bytes(), get_cpu_time(redis)
         figures = {"publish_us": (published - began) / count * 1e6}
-        if self.scenario.redis_bound:
-            deadline = time.monotonic() + TIMEOUT_SECONDS
-            while not self._have_jobs_started():  # wait_until would pause between the turns.
-                assert time.monotonic() < deadline, f"{self.system} has not started all jobs"
-                self._take_turns()
-            return figures
         self._wait_for_jobs()
         # The first jobs were prefetched, and the last ones leave slots idle.
         middle = self.read_starts()[-count:][count // 10 : -count // 10]
@@ -283,22 +234,6 @@ class Fleet:
             "redis_percent": (get_cpu_time(redis) - published) / count * speed * 100,
         }
 
-    def _take_turns(self) -> None:
-        """Run the workers until they all wait for Redis, and then Redis.
-
-        Python workers need more cores than a small machine has to saturate Redis. In this way, Redis still finds a
-        request of every slot whenever it runs, as it does when it is the bottleneck.
-        """
-        self._server.process.send_signal(signal.SIGSTOP)
-        try:
-            while any(map(is_runnable, self._pids)):
-                time.sleep(0.005)
-            send_signal(self._pids, signal.SIGSTOP)
-        finally:
-            self._server.process.send_signal(signal.SIGCONT)
-        self._server.client.ping()
-        send_signal(self._pids, signal.SIGCONT)
-
     def _publish(self, offsets: Sequence[float]) -> float:
         """Publish a job at each of some seconds from now, and return the producer's seconds of CPU."""
         print(json.dumps([self._published, offsets]), file=self._producer.stdin, flush=True)
@@ -306,7 +241,7 @@ class Fleet:
         return float(self._producer.stdout.readline())
 
     def _have_jobs_started(self) -> bool:
-        assert all(worker.poll() is None for worker in self._workers), "a worker has exited"
+        assert all(worker.process.poll() is None for worker in self._workers), "a worker has exited"
         self._started += self._tail.read().count(b"\n")
         return self._started >= self._published
 

@@ -1,7 +1,5 @@
 """Measure what limits a large installation.
 
-    python3 benchmarks/scale.py [upkeep] [queues] [recovery] [flood] [partitions]
-
 upkeep      the Redis CPU time for 1,000 workers of 16 busy slots and a heartbeat interval of 10 s, which run the
             sidecar's own code in this process
 queues      the commands that a real, idle worker with 300 queues causes, including those in scripts
@@ -14,61 +12,45 @@ from __future__ import annotations
 
 import argparse
 import heapq
-import json
 import os
 import resource
-import signal
-import sys
-import tempfile
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
 from statistics import median
 from typing import Any
 
-HERE = Path(__file__).resolve().parent
-sys.path[0] = str(HERE.parent)
+from celery import Celery
+from kombu import Connection
 
-from tools import environment  # noqa: E402
-
-if __name__ == "__main__":
-    environment.activate("test")
-
-from celery import Celery  # noqa: E402
-from kombu import Connection  # noqa: E402
-
-from benchmarks.speed import TIMES_KEY, Tool, build_tools, get_redis_cpu_time, run_worker  # noqa: E402
-from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo  # noqa: E402
-from celery_strategies.broker.operations.store import open_store  # noqa: E402
-from celery_strategies.broker.store import Store  # noqa: E402
-from celery_strategies.broker.usage.storage import get_usage  # noqa: E402
-from celery_strategies.cluster.stores import open_partitions  # noqa: E402
-from celery_strategies.ipc.control_log import AddQueue  # noqa: E402
-from celery_strategies.ipc.reports import ReportWriter  # noqa: E402
-from celery_strategies.ipc.shared import WorkerConfig  # noqa: E402
-from celery_strategies.ipc.table import Phase  # noqa: E402
-from celery_strategies.publishing.batch import publish_batch  # noqa: E402
-from celery_strategies.sidecar.context import SidecarConfig, SidecarContext  # noqa: E402
-from celery_strategies.sidecar.main import Sidecar  # noqa: E402
-from tests.support.redis_cluster import PARTITIONS, RedisCluster  # noqa: E402
-from tests.support.redis_server import RedisServer  # noqa: E402
-from tests.support.waiting import wait_until  # noqa: E402
+from benchmarks.tables import format_table, write_sections
+from benchmarks.workers import STARTS_KEY, run_redis, run_worker
+from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
+from celery_strategies.broker.operations.store import open_store
+from celery_strategies.broker.store import Store
+from celery_strategies.broker.usage.storage import get_usage
+from celery_strategies.cluster.stores import open_partitions
+from celery_strategies.ipc.control_log import AddQueue
+from celery_strategies.ipc.reports import ReportWriter
+from celery_strategies.ipc.shared import WorkerConfig
+from celery_strategies.ipc.table import Phase
+from celery_strategies.publishing.batch import publish_batch
+from celery_strategies.settings.loader import RECOMMENDED
+from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
+from celery_strategies.sidecar.main import Sidecar
+from tests.support.processes import get_cpu_time
+from tests.support.redis_cluster import PARTITIONS, RedisCluster
+from tests.support.redis_server import RedisServer
+from tests.support.waiting import wait_until
 
 FAIR = QueueOptions(tenant_header="fair_key", weight_header="fair_weight")
 Figures = dict[str, float]
 
 
-@contextmanager
-def run_redis() -> Iterator[RedisServer]:
-    """Run a server that logs every call of more than a millisecond."""
-    options = ("--slowlog-log-slower-than", "1000", "--slowlog-max-len", "100000")
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        closing(RedisServer(Path(folder), *options)) as server,
-    ):
-        yield server
+def get_redis_cpu_time(server: RedisServer) -> float:
+    """Return the seconds of CPU that a server has used."""
+    return get_cpu_time(server.process.pid)
 
 
 def get_longest_call_ms(server: RedisServer) -> float:
@@ -77,10 +59,10 @@ def get_longest_call_ms(server: RedisServer) -> float:
     return max((entry["duration"] for entry in entries), default=1000) / 1000
 
 
-def fill(server: RedisServer, count: int, tenant: str, *, mark: bool = False) -> None:
+def fill(server: RedisServer, count: int, tenant: str, task: str = "job") -> None:
     """Push copies of a stock producer's message to the queue ``jobs``."""
     with Celery(broker=server.url) as app:
-        task_id = app.send_task("job", (0, mark), queue="model", headers={"fair_key": tenant}).id
+        task_id = app.send_task(task, (0, 0), queue="model", headers={"fair_key": tenant}).id
     model: Any = server.client.rpop("model")
     for start in range(0, count, 1000):
         copies = (
@@ -112,7 +94,7 @@ def create_busy_sidecar(url: str, slots: int, reports: ReportWriter) -> Sidecar:
     return sidecar
 
 
-def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 80) -> Figures:
+def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 40) -> Figures:
     """Run the sidecars of a fleet in which no job ends, while more jobs wait."""
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
@@ -154,16 +136,14 @@ def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 80) ->
         }
 
 
-def measure_queues(count: int = 300, seconds: float = 60) -> Figures:
+def measure_queues(count: int = 300, seconds: float = 20) -> Figures:
     """Count the commands of one idle worker with four slots, with and without fair share."""
-    tools, servers = build_tools(4), {}
+    servers = {}
     queues = ",".join(f"queue-{number}" for number in range(count))
     with ExitStack() as stack:
-        for label, name in (("plain", "strategies prefork"), ("fair share", "tenants prefork")):
+        for label, settings in (("plain", {}), ("fair share", RECOMMENDED)):
             servers[label] = server = stack.enter_context(run_redis())
-            tool = Tool((*tools[name].command, "-Q", queues), tools[name].env)
-            stack.enter_context(run_worker(tool, server.url, server.folder / "worker.log"))
-            wait_until(lambda: server.client.exists("strategies:{queue-0}:consumers"), timeout=60)  # noqa: B023
+            stack.enter_context(run_worker(server, 4, "-Q", queues, **settings))
         time.sleep(5)
         for server in servers.values():
             server.client.config_resetstat()
@@ -197,31 +177,30 @@ def measure_recovery() -> Figures:
     return figures
 
 
-def measure_flood(count: int = 500_000, rounds: int = 3) -> Figures:
+def measure_flood(count: int = 500_000, *, rounds: int) -> Figures:
     """Start a worker on a backlog that ends with the one job of a small tenant."""
-    tool = build_tools(4)["tenants prefork"]
-    tool = Tool(tool.command, {**tool.env, "BENCHMARK_MARK_READY": "1"})
     waits, longest = [], []
     for _ in range(rounds):
         with run_redis() as server:
             fill(server, count, "whale")
-            fill(server, 1, "minnow", mark=True)
+            fill(server, 1, "minnow", "logged_job")
             server.client.slowlog_reset()
-            with run_worker(tool, server.url, server.folder / "worker.log"):
-                wait_until(lambda: server.client.llen(TIMES_KEY) == 2, "the job runs", 300, 0.1)
-            ready_at, started_at = map(float, server.client.lrange(TIMES_KEY, 0, -1))
-            waits.append(started_at - ready_at)
+            with run_worker(server, 4, **RECOMMENDED):
+                ready_at = time.time()
+                started_at = wait_until(
+                    lambda: server.client.hget(STARTS_KEY, "0"), "the job runs", 300, 0.1
+                )
+            waits.append(float(started_at) - ready_at)
             longest.append(get_longest_call_ms(server))
     return {"seconds from ready to start": median(waits), "longest call, ms": median(longest)}
 
 
-def measure_busiest(url: str, servers: Sequence[RedisServer], folder: Path) -> tuple[float, float]:
+def measure_busiest(url: str, servers: Sequence[RedisServer]) -> tuple[float, float]:
     """Run three workers. Return the CPU microseconds per job of the busiest server, with a backlog and without."""
-    is_cluster, tool = len(servers) > 1, build_tools(2)["strategies prefork"]
+    is_cluster = len(servers) > 1
     options = (
         {"broker_transport_options": {"partitions": {"jobs": PARTITIONS}}} if is_cluster else {}
     )
-    env = {**tool.env, "BENCHMARK_SETTINGS": json.dumps(options)}
 
     def count_done() -> int:
         counters = [
@@ -239,8 +218,8 @@ def measure_busiest(url: str, servers: Sequence[RedisServer], folder: Path) -> t
     with ExitStack() as stack, Celery(broker=url, config_source=options) as app:
         partitions = stack.enter_context(closing(open_partitions(app.connection_for_read())))
         for name in PARTITIONS:
-            command = (*tool.command, "-n", name, *(("--partition", name) if is_cluster else ()))
-            stack.enter_context(run_worker(Tool(command, env), url, folder / f"{name}.log"))
+            flags = ("--partition", name) if is_cluster else ()
+            stack.enter_context(run_worker(servers[0], 2, *flags, broker_url=url, **options))
         wait_until(lambda: len(app.control.ping()) == 3, "the workers are ready", 60)
         signature = app.signature("job", queue="jobs")
 
@@ -258,21 +237,21 @@ def measure_busiest(url: str, servers: Sequence[RedisServer], folder: Path) -> t
         return measure(15_000, build_backlog), measure(1500, trickle)
 
 
-def measure_partitions(rounds: int = 3) -> Figures:
+def measure_partitions(*, rounds: int) -> Figures:
     """Compare a queue on one server with the same queue spread over three shards. Neither has replicas."""
     samples = []
     for _ in range(rounds):
         with run_redis() as server:
-            single = measure_busiest(server.url, [server], server.folder)
+            single = measure_busiest(server.url, [server])
             with closing(RedisCluster(server.folder, replicas=False)) as cluster:
-                spread = measure_busiest(cluster.url, cluster.nodes, server.folder)
+                spread = measure_busiest(cluster.url, cluster.nodes)
         samples.append((*single, *spread, 100 * spread[0] / single[0], 100 * spread[1] / single[1]))
     kinds = ("single server, µs", "busiest shard, µs", "busiest shard, percent")
     names = [f"{kind}, {load}" for kind in kinds for load in ("backlog", "near-empty")]
     return dict(zip(names, map(median, zip(*samples, strict=True)), strict=True))
 
 
-MEASUREMENTS: dict[str, Callable[[], Figures]] = {
+MEASUREMENTS: dict[str, Callable[..., Figures]] = {
     "queues": measure_queues,
     "recovery": measure_recovery,
     "flood": measure_flood,
@@ -281,17 +260,21 @@ MEASUREMENTS: dict[str, Callable[[], Figures]] = {
 }
 
 
-def main() -> None:
-    """Run the measurements selected on the command line and print their figures."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Run the cleanup on SIGTERM too.
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
-    parser.add_argument("names", nargs="*", metavar="NAME", help="default: all")
-    for name in parser.parse_args().names or MEASUREMENTS:
-        for label, value in MEASUREMENTS[name]().items():
+NAMES = tuple(MEASUREMENTS)
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of this benchmark."""
+    parser.add_argument("--rounds", type=int, default=1, help="of flood and partitions")
+
+
+def run(args: argparse.Namespace) -> None:
+    """Run the selected measurements, and print their figures."""
+    rows = []
+    for name in args.names or NAMES:
+        options = {"rounds": args.rounds} if name in ("flood", "partitions") else {}
+        for label, value in MEASUREMENTS[name](**options).items():
             print(f"{name:11} {label:36} {value:8.1f}", flush=True)
-
-
-if __name__ == "__main__":
-    main()
+            rows.append((name, label, f"{value:,.1f}"))
+    if args.write:
+        write_sections({"scale": format_table(("Case", "Figure", "Result"), rows)})

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import os
 import platform
-import tempfile
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import celery
 
-from tests.support.redis_server import RedisServer
+from benchmarks.workers import run_redis
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "performance.md"
 
@@ -38,7 +36,7 @@ def write_sections(sections: Mapping[str, str]) -> None:
 
 def describe_machine() -> str:
     """Return a sentence about the hardware and the versions."""
-    with tempfile.TemporaryDirectory() as folder, closing(RedisServer(Path(folder))) as server:
+    with run_redis() as server:
         info: Any = server.client.info("server")
     return (
         f"Measured on {len(os.sched_getaffinity(0))} cores that Redis and the workers share, with Python "

@@ -1,4 +1,4 @@
-"""The traffic and the workers of the reference deployment. The dashboard and ``benchmarks/deployment.py`` run them."""
+"""The traffic and the workers of the reference deployment. The dashboard and the benchmark of fairness run them."""
 
 from __future__ import annotations
 

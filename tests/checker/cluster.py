@@ -18,9 +18,10 @@ from celery import Celery
 from tests.checker.configuration import JOBS, QUEUES, Configuration, WorkerSpec, build_settings
 from tests.checker.events import Event, Journal
 from tests.checker.messages import register_serializers
-from tests.checker.network import Proxy
-from tests.checker.processes import Launcher, Monitor, read_proc, send_signal
+from tests.checker.processes import Launcher, Monitor, read_proc
 from tests.checker.sentinel import MASTER_NAME, Sentinel
+from tests.support.processes import send_signal
+from tests.support.proxy import Proxy
 from tests.support.redis_cluster import RedisCluster
 from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until

@@ -12,9 +12,9 @@ from typing import Any, cast
 
 from tests.checker.cluster import Worker
 from tests.checker.configuration import JOBS, MAX_STEPS, UNKNOWN_TASK_GRACE, FaultKind, WorkerSpec
-from tests.checker.network import Mode
-from tests.checker.processes import send_signal
 from tests.checker.workload import Workload
+from tests.support.processes import send_signal
+from tests.support.proxy import Mode
 
 #: Seconds between two batches of a resharding, so that jobs end while the keys are on two nodes.
 MIGRATION_PAUSE = 0.05

@@ -8,11 +8,11 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
+import psutil
 from celery.__main__ import main as celery_main
 
 from tests.checker.events import Journal
@@ -89,11 +89,11 @@ class Monitor:
     def find_processes(self) -> dict[int, int]:
         """Return the descendants, including orphans, each with its ancestor among the children of this process."""
         with self._lock:
-            pids = {int(name) for name in os.listdir("/proc") if name.isdigit()}  # noqa: PTH208
+            pids = set(psutil.pids())
             self._roots = {pid: root for pid, root in self._roots.items() if pid in pids}
             for pid in sorted(pids - self._roots.keys()):
-                if stat := read_proc(f"{pid}/stat"):
-                    parent = int(stat.rpartition(b")")[2].split()[1])
+                with suppress(psutil.Error):
+                    parent = psutil.Process(pid).ppid()
                     self._roots[pid] = pid if parent == os.getpid() else self._roots.get(parent)
             return {pid: root for pid, root in self._roots.items() if root}
 
@@ -114,7 +114,7 @@ class Monitor:
             previous, sampled_at = waits, now
 
     def _read_waits(self) -> dict[tuple[str, str], float]:
-        """Return the seconds spent on a run queue, by worker and thread."""
+        """Return the seconds spent on a run queue, by worker and thread. psutil does not report those."""
         waits = {}
         for pid, root in {os.getpid(): os.getpid(), **self.find_processes()}.items():
             if (worker := self.watched.get(root)) is not None:
@@ -130,10 +130,3 @@ def read_proc(path: str) -> bytes:
     with suppress(OSError), open(f"/proc/{path}", "rb", buffering=0) as file:  # noqa: PTH123
         return file.read(4096)
     return b""
-
-
-def send_signal(pids: Iterable[int], signum: int) -> None:
-    """Signal those of the processes that still exist."""
-    for pid in pids:
-        with suppress(ProcessLookupError):
-            os.kill(pid, signum)

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import yaml
 
@@ -68,10 +69,10 @@ class Program:
 
     def kill(self) -> None:
         """Kill every process of the program's session. tini moves its child to another process group."""
-        for folder in Path("/proc").glob("[0-9]*"):
+        for pid in psutil.pids():
             with suppress(ProcessLookupError):
-                if os.getsid(int(folder.name)) == self.process.pid:
-                    os.kill(int(folder.name), signal.SIGKILL)
+                if os.getsid(pid) == self.process.pid:
+                    os.kill(pid, signal.SIGKILL)
         wait_for_exit(self.process)
 
     def terminate(self) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 import subprocess
@@ -16,6 +17,10 @@ import pytest
 from tests.docs.page import DJANGO_GUIDES, PAGES, PageRunner, extract_code, parse_blocks
 from tests.support.redis_cluster import RedisCluster
 from tests.support.worker import ROOT
+from tools.environment import NO_VENV
+
+#: These runs need none of the other libraries.
+BENCHMARK_ENV = {**os.environ, NO_VENV: "1"}
 
 
 @pytest.fixture
@@ -70,10 +75,10 @@ def test_inline_and_reference_commands_run(app, start_worker, send, log, command
 
 
 @pytest.mark.slow
-def test_readme_benchmark_prints_costs():
-    [line] = [line for line in extract_code(ROOT / "README.md") if "benchmarks/" in line]
-    short = [sys.executable, *line.split()[1:], "--rounds", "1", "--jobs", "50"]
-    tables = subprocess.check_output(short, cwd=ROOT, text=True)
+def test_the_cost_benchmark_prints_a_column_for_each_system():
+    line = "benchmarks/run.py cost near-empty saturated --systems celery plain recommended"
+    short = [sys.executable, *line.split(), "--rounds", "1", "--jobs", "50"]
+    tables = subprocess.check_output(short, cwd=ROOT, text=True, env=BENCHMARK_ENV)
     assert (
         len(re.findall(r"^\| Redis CPU, µs a job( +\| [1-9][^|]*){3}\|$", tables, re.MULTILINE))
         == 2
@@ -81,10 +86,12 @@ def test_readme_benchmark_prints_costs():
 
 
 def test_the_page_has_a_place_for_each_table_of_the_cost_benchmark():
-    program = "from benchmarks.cost import SCENARIOS; print(*SCENARIOS)"
-    scenarios = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True)
+    program = "from benchmarks.cost import PAGE_FIGURES; print(*PAGE_FIGURES)"
+    scenarios = subprocess.check_output(
+        [sys.executable, "-c", program], cwd=ROOT, text=True, env=BENCHMARK_ENV
+    )
     places = re.findall(r"<!-- ([\w-]+) -->", (ROOT / "docs/performance.md").read_text())
-    assert {*scenarios.split(), "cost-machine", "sizing"} <= set(places)
+    assert {*scenarios.split(), "machine", "deployment", "scale"} <= set(places)
 
 
 @pytest.mark.slow
@@ -101,11 +108,13 @@ def test_the_fairness_benchmark_replays_a_log_on_both_workers(tmp_path):
         "1",
         "--slots",
         "1",
-        "--no-plot",
         "--resumable",
     ]
     table = subprocess.check_output(
-        [sys.executable, "benchmarks/fairness.py", *options], cwd=ROOT, text=True
+        [sys.executable, "benchmarks/run.py", "fairness", *options],
+        cwd=ROOT,
+        text=True,
+        env=BENCHMARK_ENV,
     )
     waits = re.findall(r"p95 ([\d.]+) (ms|seconds)", table)
     stock, fair, resumable = (float(value) / (1000 if unit == "ms" else 1) for value, unit in waits)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from pathlib import Path
 
+import psutil
 import pytest
 from celery import Celery
 
-from tests.faults.proxy import Proxy
+from tests.support.proxy import Proxy
 from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until
 from tests.support.worker import Worker
@@ -27,7 +27,7 @@ def broker(start_redis: Callable[..., RedisServer], app: Celery) -> RedisServer:
 @pytest.fixture
 def proxy(broker: RedisServer) -> Iterator[Proxy]:
     """A proxy to use as a worker's ``broker_url``, so that the test can disrupt its connections."""
-    proxy = Proxy(broker.port)
+    proxy = Proxy(lambda: broker.port)
     yield proxy
     proxy.close()
 
@@ -36,8 +36,8 @@ def get_sidecar_pids(worker: Worker) -> list[int]:
     """Return the PID of a worker's sidecar, or an empty list while none is running."""
     pids = []
     for pid in worker.processes():
-        with suppress(OSError):  # The process has exited since it was listed.
-            if b"celery_strategies.sidecar" in Path(f"/proc/{pid}/cmdline").read_bytes():
+        with suppress(psutil.Error):  # The process has exited since it was listed.
+            if "celery_strategies.sidecar" in " ".join(psutil.Process(pid).cmdline()):
                 pids.append(pid)
     return pids
 

@@ -191,7 +191,7 @@ def test_a_disconnected_worker_keeps_its_job_while_its_lease_lasts(
     log.wait(1)
     short_lease = start("other", strategies_stale_after=4)
     observer = start(strategies_stale_after=2)
-    proxy.server_port = start_redis().port
+    proxy.redirect(start_redis().port)
     broker.client.client_kill_filter(_type="normal", skipme=True)
     broker.client.client_kill_filter(_type="pubsub")
     short_lease.crash()

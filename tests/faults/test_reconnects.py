@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
-
+import psutil
 import pytest
 
 from tests.faults.conftest import wait_until_done
@@ -26,11 +24,7 @@ def reconnect(server, worker):
 
 
 def get_cpu_seconds(worker):
-    ticks = 0
-    for pid in worker.processes():
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        ticks += int(fields[11]) + int(fields[12])
-    return ticks / os.sysconf("SC_CLK_TCK")
+    return sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in worker.processes())
 
 
 @pytest.mark.parametrize("pool", ["prefork", "eventlet"])
@@ -57,7 +51,7 @@ def test_reconnects_neither_cancel_a_job_nor_change_the_slots_threads_and_proces
     worker.wait_for_ping()
 
     def count_threads():
-        return {pid: len(list(Path(f"/proc/{pid}/task").iterdir())) for pid in worker.processes()}
+        return {pid: psutil.Process(pid).num_threads() for pid in worker.processes()}
 
     reconnect(broker, worker)  # By now the sidecar has started its threads.
     worker.wait_for_ping()

@@ -239,7 +239,7 @@ def test_failover_that_loses_acknowledgements_repeats_no_job(
     log.wait(4)
     wait_until_done(broker)  # The new primary misses these acknowledgements.
 
-    proxy.server_port = new.port
+    proxy.redirect(new.port)
     broker.client.replicaof("127.0.0.1", new.port)
     with make_app(log.server.url, {"broker_url": new.url}) as new_app:
         new_app.tasks["late"].delay("c")

@@ -6,7 +6,6 @@ import json
 import os
 import re
 import signal
-import subprocess
 import sys
 import uuid
 from collections.abc import Callable, Mapping, Sequence
@@ -20,6 +19,7 @@ from kombu.pidbox import Mailbox
 from redis import RedisError
 
 from celery_strategies.ipc.table import Phase, SlotTable
+from tests.support.processes import ProcessTree
 from tests.support.waiting import wait_for_exit, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -130,22 +130,14 @@ class Worker:
             *("--without-mingle", "--without-gossip"),
             *options,
         ]
-        with self.log_file.open("w") as log:
-            self.process = subprocess.Popen(
-                command,
-                cwd=folder,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-                # Descendants inherit TEST_WORKER, which is how processes() finds them.
-                env={
-                    **project_environment(log_url, settings, stock=stock),
-                    "TEST_WORKER": self.name,
-                    "TEST_TABLE_FILE": str(self._table_file),
-                    **(env or {}),
-                },
-            )
+        env = {
+            **project_environment(log_url, settings, stock=stock),
+            "TEST_WORKER": self.name,
+            "TEST_TABLE_FILE": str(self._table_file),
+            **(env or {}),
+        }
+        self._tree = ProcessTree(command, self.log_file, env, cwd=folder)
+        self.process = self._tree.process
         if wait:
             try:
                 wait_until(self.is_ready, f"worker {self.name} is ready", STARTUP_TIMEOUT)
@@ -242,33 +234,16 @@ class Worker:
 
     def processes(self) -> list[int]:
         """Return the PIDs of the worker's live processes: main process, children and sidecar."""
-        mark = f"TEST_WORKER={self.name}".encode()
-        found = []
-        for folder in Path("/proc").glob("[0-9]*"):
-            try:
-                if mark in (folder / "environ").read_bytes().split(b"\0"):
-                    found.append(int(folder.name))
-            except OSError:  # The process just exited, or belongs to another user.
-                continue
-        return found
+        return self._tree.find_pids()
 
     def crash(self) -> None:
         """Kill all processes without letting any of them react, as when a container dies."""
         save_coverage(self.processes)
         for pid in self.processes():
             os.kill(pid, signal.SIGSTOP)
-        self._kill()
+        self._tree.close()
 
     def close(self) -> None:
         """Kill all of the worker's processes."""
         save_coverage(self.processes)
-        self._kill()
-
-    def _kill(self) -> None:
-        """Send SIGKILL until no process is left."""
-        # Repeat, because the worker may fork between the listing and the kill.
-        while pids := self.processes():
-            for pid in pids:
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
-        self.wait()
+        self._tree.close()

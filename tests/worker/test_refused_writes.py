@@ -11,7 +11,7 @@ from celery import Celery, chain, chord, group
 
 from celery_strategies import unique
 from celery_strategies.execution import writes
-from tests.faults.proxy import Proxy
+from tests.support.proxy import Proxy
 from tests.support.waiting import wait_until
 
 
@@ -202,14 +202,14 @@ def test_a_worker_leaves_a_primary_that_has_become_a_replica(
             wait_until(lambda: producer.backend.get_result(task_id) == 7, "the chain has ended")
             producer.backend.result_consumer.stop()
 
-    with closing(Proxy(old.port)) as address, new.client.pubsub() as events:
+    with closing(Proxy(lambda: old.port)) as address, new.client.pubsub() as events:
         urls = {"broker_url": address.url, "result_backend": address.url}
         worker = start_worker(pool=pool, task_publish_retry=retry, **urls)
         run_jobs(old)
         log.wait(2)
         old.client.execute_command("FAILOVER")
         wait_until(lambda: old.client.info()["master_failover_state"] == "no-failover")
-        address.server_port = new.port
+        address.redirect(new.port)
         run_jobs(new)
         assert log.wait(4) == ["a"] * 4
         events.psubscribe("*celeryev/worker.heartbeat")

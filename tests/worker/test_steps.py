@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from pathlib import Path
+
+import psutil
 
 
 def test_a_slot_holds_one_job_and_its_next_fetch_acks_it(redis, make_worker, send, log):
@@ -62,8 +63,7 @@ def test_a_stopped_worker_has_acked_its_jobs_and_left_the_rest(redis, make_worke
 
 def test_an_in_process_worker_starts_no_thread_or_process(make_worker, send, log):
     def describe():
-        children = Path(f"/proc/self/task/{threading.get_native_id()}/children")
-        return set(threading.enumerate()), children.exists() and set(children.read_text().split())
+        return set(threading.enumerate()), set(psutil.Process().children())
 
     threads, children = describe()
     send("a")

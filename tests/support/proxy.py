@@ -16,24 +16,24 @@ from typing import Literal, TypeAlias
 #: has closed since. ``drop_replies`` lets Redis execute commands, and closes the affected connections when it ends.
 Mode: TypeAlias = Literal["healthy", "cut", "silent", "slow", "drop_replies"]
 
-#: Seconds by which the mode ``slow`` delays each direction.
-LATENCY = 0.15
-
 
 class Proxy:
-    """Forward connections from a thread that runs until the process exits.
+    """Forward connections from a thread.
 
     Args:
         *get_ports: For each port on which to listen, a function that returns the port to which to forward.
     """
 
     def __init__(self, *get_ports: Callable[[], int]) -> None:
+        #: Seconds by which the mode ``slow`` delays each direction.
+        self.latency = 0.15
         self.on_reply: Callable[[bytes], None] | None = None
         #: A Sentinel's port. Its replies name the ports of this proxy in place of those of the servers.
         self.sentinel_port: int | None = None
         self._mode: Mode = "healthy"
         self._targets = {socket.create_server(("127.0.0.1", 0)): each for each in get_ports}
         self.addresses = [f"127.0.0.1:{each.getsockname()[1]}" for each in self._targets]
+        self.url = f"redis://{self.addresses[0]}/0"
         self._selector = selectors.DefaultSelector()
         for listener in self._targets:
             self._selector.register(listener, selectors.EVENT_READ)
@@ -42,7 +42,26 @@ class Proxy:
         #: The time of receipt, the source, and the data, which is empty at the end of a stream.
         self._in_transit: deque[tuple[float, socket.socket, bytes]] = deque()
         self._lock = threading.Lock()
-        threading.Thread(target=self._run, daemon=True).start()
+        self._blackholed: set[socket.socket] = set()
+        self._is_open = True
+        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._thread.start()
+
+    def redirect(self, port: int) -> None:
+        """Forward new connections to another port."""
+        self._targets = dict.fromkeys(self._targets, lambda: port)
+
+    def blackhole(self) -> None:
+        """Silently drop all traffic on the existing connections. New connections still work."""
+        with self._lock:
+            self._blackholed.update(self._peers)
+
+    def close(self) -> None:
+        """Stop the thread, and close all connections."""
+        self._is_open = False
+        self._thread.join()
+        for each in (self._selector, *self._targets, *self._peers):
+            each.close()
 
     def set_mode(self, mode: Mode) -> None:
         """Begin or end a fault."""
@@ -52,8 +71,8 @@ class Proxy:
                 self._close(end)
 
     def _run(self) -> None:
-        while True:
-            ready = self._selector.select(0.03 if self._in_transit else None)
+        while self._is_open:
+            ready = self._selector.select(self.latency / 5 if self._in_transit else 0.2)
             with self._lock:
                 for key, _ in ready:
                     if key.fileobj in self._targets:
@@ -85,7 +104,7 @@ class Proxy:
             self.on_reply(data)
         if is_reply and self._mode == "drop_replies":
             self._damaged.add(end)
-        else:
+        elif not data or end not in self._blackholed:
             self._in_transit.append((time.monotonic(), end, data))
 
     def _replace_ports(self, reply: bytes) -> bytes:
@@ -95,7 +114,7 @@ class Proxy:
         return reply
 
     def _deliver(self) -> None:
-        cutoff = time.monotonic() - (LATENCY if self._mode == "slow" else 0)
+        cutoff = time.monotonic() - (self.latency if self._mode == "slow" else 0)
         while self._mode != "silent" and self._in_transit and self._in_transit[0][0] <= cutoff:
             _, source, data = self._in_transit.popleft()
             if not data:

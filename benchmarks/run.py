@@ -1,0 +1,45 @@
+"""Run a benchmark: python3 benchmarks/run.py {cost,fairness,scale} [--help].
+
+Each starts its own Redis and workers, and needs Linux and a machine that does nothing else.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+sys.path[:1] = [str(ROOT), str(ROOT / "example_project")]
+
+from tools import environment  # noqa: E402
+
+
+def main() -> None:
+    """Install what the benchmarks need, and run one."""
+    environment.activate(group="benchmarks")
+    from benchmarks import cost, fairness, scale
+
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Run the cleanup on SIGTERM too.
+    parser = argparse.ArgumentParser(description=__doc__)
+    commands = parser.add_subparsers(required=True)
+    for name, module in {"cost": cost, "fairness": fairness, "scale": scale}.items():
+        command = commands.add_parser(
+            name,
+            help=module.__doc__.splitlines()[0],
+            description=module.__doc__,
+            formatter_class=argparse.RawTextHelpFormatter,
+        )
+        command.add_argument("names", nargs="*", metavar="NAME", help=", ".join(module.NAMES))
+        command.add_argument("--write", action="store_true", help="update docs/performance.md")
+        command.set_defaults(module=module)
+        module.add_arguments(command)
+    args = parser.parse_args()
+    if unknown := set(args.names) - set(args.module.NAMES):
+        parser.error(f"unknown name: {', '.join(sorted(unknown))}")
+    args.module.run(args)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,61 @@
+"""Redis servers, and workers of the app in ``jobs.py``."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import tempfile
+import uuid
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from tests.support.processes import ProcessTree
+from tests.support.redis_server import RedisServer
+from tests.support.waiting import wait_until
+
+ROOT = Path(__file__).resolve().parent.parent
+#: The Redis hash with the start time of each job of a replayed log, by its number.
+STARTS_KEY = "benchmark:starts"
+
+
+@contextmanager
+def run_redis() -> Iterator[RedisServer]:
+    """Run a server that logs every call of more than a millisecond."""
+    options = ("--slowlog-log-slower-than", "1000", "--slowlog-max-len", "100000")
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        closing(RedisServer(Path(folder), *options)) as server,
+    ):
+        yield server
+
+
+@contextmanager
+def run_worker(
+    server: RedisServer, slots: int, *options: str, pool: str = "strategies", **settings: object
+) -> Iterator[None]:
+    """Run a worker with some command-line options and settings. The block begins when it is ready."""
+    name = uuid.uuid4().hex
+    command = [
+        sys.executable,
+        "-m",
+        "celery",
+        "-A",
+        "benchmarks.jobs",
+        "worker",
+        "-n",
+        name,
+        "-P",
+        pool,
+    ]
+    command += ["-c", str(slots), "--without-mingle", "--without-gossip", *options]
+    env = {**os.environ, "BENCHMARK_REDIS": server.url, "BENCHMARK_SETTINGS": json.dumps(settings)}
+    log = server.folder / f"{name}.log"
+    with closing(ProcessTree(command, log, env, cwd=ROOT)):
+        try:
+            wait_until(lambda: "The worker is ready" in log.read_text(), "the worker starts", 60)
+            yield
+        except AssertionError:
+            print(log.read_text()[-2000:], file=sys.stderr)
+            raise
