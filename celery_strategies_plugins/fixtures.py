@@ -1,4 +1,4 @@
-"""The pytest plugin of celery-strategies. See ``docs/how-to/testing.md``.
+"""The pytest plugin of celery-strategies. See ``docs/guides/testing.md``.
 
 It imports the package only when a test requests a fixture.
 """

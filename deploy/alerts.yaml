@@ -1,4 +1,4 @@
-# Prometheus alerting rules. docs/how-to/monitoring.md explains how to respond to each alert.
+# Prometheus alerting rules. docs/operate/monitoring.md explains how to respond to each alert.
 groups:
   - name: celery-strategies
     rules:

@@ -58,7 +58,7 @@ MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 
 # The data layout
 
-#: Raise this when older releases would misread what the scripts store, and describe it in ``docs/how-to/upgrade.md``.
+#: Raise this when older releases would misread what the scripts store, and describe it in ``docs/operate/deploy.md``.
 LAYOUT_VERSION = 1
 #: Takes the stored version, and ``LAYOUT_VERSION``.
 LAYOUT_ERROR = (

@@ -17,7 +17,7 @@ import psutil
 import pytest
 import yaml
 
-from tests.docs.page import parse_blocks
+from tests.docs.page import parse_section
 from tests.support.redis_server import free_port
 from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import ROOT
@@ -38,9 +38,9 @@ def get_containers() -> dict[str, Any]:
     return {container["name"]: container for pod in found for container in pod["containers"]}
 
 
-def get_doc_commands(page: str) -> list[list[str]]:
-    """Return the lines of each block of a page that has no language. ``tests/docs`` runs the other blocks."""
-    found = parse_blocks(ROOT / "docs" / "how-to" / page)
+def get_doc_commands(heading: str) -> list[list[str]]:
+    """Return the lines of each block without a language in a section of the deployment guide."""
+    found = parse_section(ROOT / "docs" / "operate" / "deploy.md", heading)
     return [block.text.splitlines() for block in found if not block.language]
 
 

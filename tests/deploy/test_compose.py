@@ -18,7 +18,7 @@ def test_documented_compose_commands_work(start, tmp_path):
     worker.wait_for(" ready.")
 
     (tmp_path / "deploy").symlink_to(DEPLOY)
-    for block in get_doc_commands("docker.md"):
+    for block in get_doc_commands("Docker Compose"):
         for line in block:
             # Compose gets as far as the engine.
             argv = shlex.split(line.replace("docker compose", "docker-compose"))

@@ -84,7 +84,7 @@ def run_steps(run: Callable[[str], Program], lines: list[str]) -> str:
 
 
 def test_deploy_update_and_roll_back(run, start, command, tmp_path):
-    (build, push), deploy, inspect, update, undo, stock = get_doc_commands("kubernetes.md")
+    (build, push), deploy, inspect, update, undo, stock = get_doc_commands("Kubernetes")
     folder = shutil.copytree(DEPLOY, tmp_path / "deploy") / "kubernetes"
 
     def edit(name: str, pattern: str, new: str) -> None:

@@ -103,7 +103,7 @@ def test_every_grafana_panel_has_data(prometheus, query, start_worker, app, send
 
 
 def test_the_documented_commands_terminate_a_stuck_job(start, start_worker, app, send, log):
-    page = (ROOT / "docs/how-to/monitoring.md").read_text()
+    page = (ROOT / "docs/operate/monitoring.md").read_text()
     find, end = re.findall(r"`(celery -A proj (?:strategies jobs|control) .*?)`", page)
     start_worker()
     job = app.send_task("work", ("hangs", 600), queue="jobs")

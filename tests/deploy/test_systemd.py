@@ -15,7 +15,7 @@ def test_the_documented_commands_install_a_working_service(start, tmp_path):
     (tmp_path / "deploy").mkdir()
     (tmp_path / "deploy/worker.service").write_text(text)
 
-    [(copy, enable, follow)] = get_doc_commands("systemd.md")
+    [(copy, enable, follow)] = get_doc_commands("systemd")
     start(copy.removeprefix("sudo ").replace(" /etc", " etc")).output()
     start(f"{enable.removeprefix('sudo ').replace('--now', '')} --root {tmp_path}").output()
     start(f"{follow.replace('--follow', '')} --root {tmp_path}").output()

@@ -6,7 +6,9 @@
 * A ``console`` block contains commands, prefixed with ``$``, and their expected output, in which
   ``...`` matches anything. Servers keep running until ``^C`` or the end of the page.
 * ``pip install`` installs into a new virtual environment, which the rest of the page uses. If the
-  ``WHEEL`` environment variable is set, that file is installed instead of the repository URL.
+  ``WHEEL`` environment variable is set, that file is installed instead of the clone.
+* ``<!-- new example -->`` begins an example that gets its own directory and Redis server.
+* ``tests/neighbours`` runs what follows ``<!-- examples with other libraries -->``.
 
 ``localhost:6379`` is replaced with the address of the test's Redis server.
 """
@@ -31,14 +33,9 @@ from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import PYTHONPATH, ROOT, STARTUP_TIMEOUT
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-#: These continue with the project of django.md. tests/neighbours/test_django_guides.py runs them.
-DJANGO_GUIDES = (
-    "django-dashboard.md",
-    "django-scopes.md",
-    "django-tasks.md",
-    "django-tenants.md",
-    "packaged-app.md",
-)
+NEW_EXAMPLE = "<!-- new example -->"
+OTHER_LIBRARIES = "<!-- examples with other libraries -->"
+CLONE = "path/to/celery-strategies"
 BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
 COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n?|^(\^C)\n?", re.MULTILINE)
 #: Commands that run until they are stopped.
@@ -78,6 +75,25 @@ def parse_blocks(page: Path) -> Iterator[Block]:
     text = page.read_text()
     for match in BLOCK.finditer(text):
         yield Block(match[2], dedent(match[3]), text.count("\n", 0, match.start()) + 1)
+
+
+def parse_examples(page: Path) -> Iterator[list[Block]]:
+    """Yield the blocks of each independent example that needs only the packages of the tests."""
+    start = 0
+    for text in page.read_text().partition(OTHER_LIBRARIES)[0].split(NEW_EXAMPLE):
+        end = start + text.count("\n")
+        blocks = [block for block in parse_blocks(page) if start < block.line <= end]
+        if any(block.language in ("python", "console") for block in blocks):
+            yield blocks
+        start = end
+
+
+def parse_section(page: Path, heading: str) -> list[Block]:
+    """Return the blocks between a heading and the next one of the second level."""
+    before, after = re.split(rf"(?m)^##? {re.escape(heading)}$", page.read_text())
+    start = before.count("\n")
+    end = start + after.partition("\n## ")[0].count("\n")
+    return [block for block in parse_blocks(page) if start < block.line <= end]
 
 
 def extract_code(page: Path) -> Iterator[str]:
@@ -150,11 +166,11 @@ class PageRunner:
         del self.env["PYTHONPATH"], self.env["PYTEST_PLUGINS"]
 
     def install(self, command: str, location: str) -> None:
-        """Run a pip command against a Git repository made from the working tree."""
+        """Run a pip command against a copy of the working tree."""
         if not (self.directory / ".venv").exists():
             self.run("python3 -m venv .venv", "", location)
             self.activate()
-        clone = self.directory / "celery-strategies"
+        clone = self.directory / CLONE
         if not clone.exists():
             for name in ("celery_strategies", "celery_strategies_plugins"):
                 shutil.copytree(ROOT / name, clone / name)
@@ -163,14 +179,9 @@ class PageRunner:
                 "setup.cfg",
                 "README.md",
                 "LICENSE",
-                ".gitignore",
             ):
                 shutil.copy(ROOT / name, clone)
-            git = f"git -C {clone} -c user.name=Test -c user.email=test@example.com"
-            for step in ("init", "add .", "commit --no-gpg-sign -m Copy"):
-                self.run(f"{git} {step}", "", location)
-        source = os.environ.get("WHEEL", f"git+{clone.as_uri()}")
-        self.run(command.replace("git+ADDRESS", source), "", location)
+        self.run(command.replace(CLONE, os.environ.get("WHEEL", CLONE)), "", location)
 
     def write(self, block: Block, page: str) -> None:
         """Write a Python block to the file that it names, or run it if it names none."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import traceback
 
 import pytest
 from celery import signals
@@ -49,6 +50,22 @@ def test_redis_holds_the_job_where_the_page_says(app, redis, make_worker, monkey
     assert message["body"].startswith(shown["body"].rstrip("."))
     for part in ("headers", "properties"):
         assert shown[part].keys() <= message[part].keys()
+
+
+def test_a_job_runs_inside_the_calls_that_the_page_lists(app, make_worker):
+    worker, stack = make_worker("celery"), []
+
+    def look(**_):
+        stack.extend(frame.name for frame in traceback.extract_stack())
+
+    app.tasks["add"].apply_async((2, 3), queue="celery")
+    signals.task_prerun.connect(look)
+    try:
+        worker.drain()
+    finally:
+        signals.task_prerun.disconnect(look)
+    listed = [row[0].strip("`").rpartition(".")[2] for row in read_table("Call")]
+    assert list(dict.fromkeys(name for name in stack if name in listed)) == listed
 
 
 def test_every_outcome_is_listed():

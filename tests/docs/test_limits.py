@@ -16,7 +16,7 @@ from celery_strategies.admin.connection import connect
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT, project_environment
 
-PAGES = [ROOT / "docs" / "how-to" / name for name in ("concurrency-limit.md", "rate-limit.md")]
+PAGES = [ROOT / "docs" / "guides" / name for name in ("concurrency-limits.md", "rate-limits.md")]
 ROWS = {
     goal: code
     for page in PAGES

@@ -1,4 +1,4 @@
-"""The migration and rollback procedure in docs/how-to/migrate.md."""
+"""The migration and rollback procedure in docs/start/migrate.md."""
 
 from __future__ import annotations
 

@@ -6,6 +6,7 @@ import re
 import runpy
 import shlex
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -15,7 +16,7 @@ from celery_strategies.cli import strategies
 from celery_strategies.cli.jobs import jobs
 from celery_strategies.patches import add_worker_options
 from celery_strategies.settings.validators import VALIDATORS
-from tests.docs.page import BLOCK, PAGES, extract_code
+from tests.docs.page import BLOCK, CLONE, PAGES, extract_code
 from tests.support.worker import ROOT
 
 FIXTURES = ("strategies_app", "strategies_worker")
@@ -108,10 +109,11 @@ def test_mentioned_scripts_exist(page: Path) -> None:
             assert (ROOT / program).exists(), line
 
 
-def test_index_links_to_each_guide_once():
-    guides = (ROOT / "docs" / "index.md").read_text().partition("## How-to guides")[2]
-    for page in (ROOT / "docs" / "how-to").iterdir():
-        assert guides.count(f"(how-to/{page.name})") == 1, page.name
+def test_the_overview_links_to_each_page_once():
+    index = ROOT / "docs" / "index.md"
+    contents = index.read_text().partition("## Contents")[2]
+    for page in set(index.parent.rglob("*.md")) - {index}:
+        assert contents.count(f"({page.relative_to(index.parent)})") == 1, page.name
 
 
 def test_readme_is_short():
@@ -123,5 +125,17 @@ def test_readme_links_are_absolute_on_the_package_index():
     address = "https://example.com/repo"
     text = make_links_absolute((ROOT / "README.md").read_text(), address, "1.2")
     assert text.count("](") == text.count("](https://") > 10
-    assert f"]({address}/raw/v1.2/docs/pictures/fairness-log.png)" in text
-    assert f"]({address}/blob/v1.2/docs/tutorial.md)" in text
+    assert f"]({address}/raw/v1.2/docs/pictures/deployment.svg)" in text
+    assert f"]({address}/blob/v1.2/docs/start/tutorial.md)" in text
+
+
+@pytest.mark.parametrize(
+    ("repository", "source"), [(None, CLONE), ("https://example.com/repo", "celery-strategies")]
+)
+def test_the_site_of_a_release_installs_the_package_by_name(repository, source):
+    hook = runpy.run_path(str(ROOT / "docs" / "hooks.py"))["on_page_markdown"]
+    page = SimpleNamespace(file=SimpleNamespace(src_uri="index.md"))
+    assert (
+        hook(f"pip install {CLONE}", page, SimpleNamespace(repo_url=repository))
+        == f"pip install {source}"
+    )

@@ -9,49 +9,60 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from itertools import takewhile
 from pathlib import Path
 
 import pytest
 
-from tests.docs.page import DJANGO_GUIDES, PAGES, PageRunner, extract_code, parse_blocks
+from tests.docs.page import PAGES, Block, PageRunner, extract_code, parse_blocks, parse_examples
 from tests.support.redis_cluster import RedisCluster
 from tests.support.worker import ROOT
 from tools.environment import NO_VENV
 
 #: These runs need none of the other libraries.
 BENCHMARK_ENV = {**os.environ, NO_VENV: "1"}
+EXAMPLES = {
+    page.name + (f"-{number}" if number > 1 else ""): (page, blocks)
+    for page in PAGES
+    for number, blocks in enumerate(parse_examples(page), 1)
+}
+TESTING_GUIDE = ROOT / "docs/guides/testing.md"
+INSTALLING_EXAMPLES = {
+    **{
+        name: (page, blocks)
+        for name, (page, blocks) in EXAMPLES.items()
+        if name != "tutorial.md" and any("$ pip install" in block.text for block in blocks)
+    },
+    # This guide installs the other libraries that it needs.
+    TESTING_GUIDE.name: (TESTING_GUIDE, list(parse_blocks(TESTING_GUIDE))),
+}
 
 
 @pytest.fixture
-def runner(redis, start_redis, page, tmp_path, tmp_path_factory) -> Iterator[PageRunner]:
+def runner(redis, start_redis, blocks, tmp_path, tmp_path_factory) -> Iterator[PageRunner]:
+    code = "".join(block.text for block in blocks)
     with ExitStack() as stack:
-        if page.name == "cluster.md":
+        if "redis-cluster://" in code:
             cluster = RedisCluster(tmp_path_factory.mktemp("cluster"), replicas=False)
             redis = stack.enter_context(closing(cluster)).nodes[0]
-        elif "strategies doctor" in (ROOT / page).read_text():  # It asks for persistence.
+        elif "strategies doctor" in code:  # It asks for persistence.
             redis = start_redis(keep=True)
         yield stack.enter_context(closing(PageRunner(tmp_path, redis)))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "page", [page for page in PAGES if page.name not in DJANGO_GUIDES], ids=lambda page: page.name
-)
-def test_page_examples_run(runner: PageRunner, page: Path) -> None:
-    # The rest of the testing guide needs pytest-django: see tests/neighbours/test_pytest_django.py.
-    blocks = list(takewhile(lambda block: "pytest-django" not in block.text, parse_blocks(page)))
+@pytest.mark.parametrize(("page", "blocks"), EXAMPLES.values(), ids=list(EXAMPLES))
+def test_page_examples_run(runner: PageRunner, page: Path, blocks: list[Block]) -> None:
     runner.run_page(page, install=page.name == "tutorial.md", blocks=blocks)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "page",
-    [page for page in PAGES if "$ pip install" in page.read_text() and page.name != "tutorial.md"],
-    ids=lambda page: page.name,
+    ("page", "blocks"), INSTALLING_EXAMPLES.values(), ids=list(INSTALLING_EXAMPLES)
 )
-def test_page_installs_all_that_its_examples_need(runner: PageRunner, page: Path) -> None:
-    runner.run_page(page)
+def test_page_installs_all_that_its_examples_need(
+    runner: PageRunner, page: Path, blocks: list[Block]
+) -> None:
+    runner.run_page(page, blocks=blocks)
 
 
 def test_inline_and_reference_commands_run(app, start_worker, send, log, command):

@@ -12,15 +12,15 @@ from tests.support.waiting import wait_until
 from tests.web.browser import start_browser
 
 GUIDES_BY_QUERY = {
-    "multi-tenant": "fair-share",
-    "noisy neighbour": "fair-share",
-    "rate limit": "rate-limit",
-    "dead letter": "failed-jobs",
-    "visibility timeout": "duplicates",
-    "duplicates": "duplicates",
-    "priority queue": "priority",
-    "Kubernetes": "kubernetes",
-    "Valkey": "redis",
+    "multi-tenant": "guides/fair-share",
+    "noisy neighbour": "guides/fair-share",
+    "rate limit": "guides/rate-limits",
+    "dead letter": "operate/jobs",
+    "visibility timeout": "operate/troubleshooting",
+    "duplicates": "operate/troubleshooting",
+    "priority queue": "guides/queues",
+    "Kubernetes": "operate/deploy",
+    "Valkey": "operate/redis",
 }
 RESULTS_SCRIPT = "return [...document.querySelectorAll('.md-search-result__item > a:first-child')].map(a => a.pathname)"
 
@@ -36,6 +36,6 @@ def test_search_ranks_the_relevant_guide_in_the_top_three(site):
                 found = wait_until(
                     lambda: browser.execute_script(RESULTS_SCRIPT), f"results for {query}"
                 )
-                assert f"/how-to/{page}/" in found[:3], query
+                assert f"/{page}/" in found[:3], query
         finally:
             server.shutdown()

@@ -23,9 +23,9 @@ from tools.environment import ROOT
 pytestmark = pytest.mark.slow
 
 
-def read_documented_output() -> str:
+def read_documented_output(page: str) -> str:
     pattern = r"(?s)\$ python3 example_project/run.py\n\.\.\.\n(.+?)\.\.\.\n```"
-    return re.search(pattern, (ROOT / "README.md").read_text())[1]
+    return re.search(pattern, (ROOT / page).read_text())[1]
 
 
 def is_on_overview(port: int, pattern: str) -> bool:
@@ -44,7 +44,8 @@ def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(t
                 timeout=math.inf,
                 interval=0.1,
             )
-            assert read_documented_output() in log.read_text()
+            for page in ("README.md", "example_project/README.md"):
+                assert read_documented_output(page) in log.read_text()
             assert "refund A1 B1 A2 B2 A3" in log.read_text()  # From the Kombu program.
             scene = " ".join(re.findall(r"(?:old worker|after a deploy) +(.*)", log.read_text()))
             assert scene.replace("B ", "").split() == [f"A{page}" for page in range(1, 13)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from celery_strategies.worker.differences import INEFFECTIVE_SETTINGS, INEFFECTIVE_TRANSPORT_OPTIONS
+from celery_strategies.checks.app import INEFFECTIVE_SETTINGS, INEFFECTIVE_TRANSPORT_OPTIONS
 
 
 class Verdict(NamedTuple):
@@ -85,7 +85,7 @@ SETTINGS = {
     ),
     "task_reject_on_worker_lost": same(
         "its process is killed and it is requeued",
-        note="A job that keeps killing its process becomes a dead letter after `strategies_max_deliveries`.",
+        note="A job that keeps killing its process becomes a failed job after `strategies_max_deliveries`.",
     ),
     "task_retry_on_worker_lost": same("its process is killed and it is retried"),
     "task_annotations task_compression task_inherit_parent_priority task_track_started": same(
@@ -98,7 +98,7 @@ SETTINGS = {
     "task_store_errors_even_if_ignored": same("a kept error of an ignored result"),
     "task_protocol": same("task protocol 1"),
     "task_queues": different(
-        "The first queue goes first, unless `strategies_strategy` says otherwise. A queue's `expires` does not delete "
+        "`strategies_strategy` decides the order of the queues. A queue's `expires` does not delete "
         "its scheduled, throttled and classified jobs, which is reported at startup."
     ),
     "task_default_rate_limit": different(
@@ -175,9 +175,7 @@ OPTIONS = {
     "--statedb": same("revokes in a state database"),
     "--logfile --loglevel": same("a log file for each child"),
     "--purge": same(PURGE),
-    "--queues": different(
-        "The first queue goes first, unless `strategies_strategy` says otherwise."
-    ),
+    "--queues": different("`strategies_strategy` decides the order of the queues."),
     "--exclude-queues": same("queues and exchanges"),
     "--include": same("the life of a child", "spawned children"),
     "--prefetch-multiplier": different("No effect: slots do not prefetch. Reported at startup."),
@@ -366,10 +364,10 @@ BEHAVIOUR = {
         f"{IDIOMS}::test_no_job_starts_before_the_receivers_of_worker_ready_return"
     ),
     "An unknown task": different(
-        "The job fails only after `strategies_unknown_task_grace`, and is kept as a dead letter. "
+        "The job fails only after `strategies_unknown_task_grace`, and is kept as a failed job. "
         "If only a spawned child lacks the task, the job fails at once."
     ),
-    "An undecodable or invalid message": different("It is kept as a dead letter."),
+    "An undecodable or invalid message": different("It is kept as a failed job."),
     "The order of a task's events": different(
         "If slots share a process, the events may arrive out of order. Their timestamps are in order."
     ),

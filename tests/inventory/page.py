@@ -8,8 +8,7 @@ from pathlib import Path
 from tests.inventory.entries import BEHAVIOUR, INVENTORY, Verdict
 from tests.support.worker import ROOT
 
-PAGE = ROOT / "docs" / "compatibility.md"
-ORDER = ("refused", "different", "same", "untouched")
+PAGE = ROOT / "docs" / "reference" / "compatibility.md"
 
 
 def render_page() -> str:
@@ -25,13 +24,17 @@ def render_page() -> str:
 
 
 def render_table(title: str, rows: Mapping[str, Verdict]) -> str:
-    """Return a section, with the rows that need a reader's attention first."""
-    lines = [f"## {title}", "", "| Entry | Verdict | Details |", "|---|---|---|"]
-    for entry, verdict in sorted(rows.items(), key=lambda row: ORDER.index(row[1].kind)):
-        tests = ", ".join(
-            f"`{test.partition('::')[0]}`" if "::" in test else f"*{test}*"
-            for test in verdict.tests
-        )
-        details = " ".join(filter(None, (verdict.note, tests and f"Compared by {tests}.")))
-        lines.append(f"| {entry} | {verdict.kind} | {details} |")
+    """Return a section: a table of what needs a reader's attention, and then the names of the rest."""
+    lines = [f"## {title}", "", "| Entry | With `-P strategies` |", "|---|---|"]
+    for kind, prefix in {"refused": "Refused: ", "different": "", "same": "The same. "}.items():
+        lines += [
+            f"| {entry} | {prefix}{verdict.note} |"
+            for entry, verdict in rows.items()
+            if verdict.kind == kind and verdict.note
+        ]
+    same = [entry for entry, verdict in rows.items() if verdict.kind == "same" and not verdict.note]
+    untouched = [entry for entry, verdict in rows.items() if verdict.kind == "untouched"]
+    for label, entries in {"The same": same, "Untouched": untouched}.items():
+        if entries:
+            lines += ["", f"**{label}:** {'; '.join(entries)}."]
     return "\n".join([*lines, ""])

@@ -1,4 +1,4 @@
-"""The guides that continue with the project of docs/how-to/django.md, with the real libraries."""
+"""The later sections of docs/guides/django.md, with the real libraries."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from contextlib import closing
 
 import pytest
 
-from tests.docs.page import DJANGO_GUIDES, PageRunner, parse_blocks
+from tests.docs.page import PageRunner, parse_section
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT, STARTUP_TIMEOUT
 
-GUIDES = ROOT / "docs" / "how-to"
+GUIDE = ROOT / "docs" / "guides" / "django.md"
 
 
 class Project(PageRunner):
@@ -36,18 +36,15 @@ class Project(PageRunner):
         (self.directory / "script.py").write_text(code)
         self.run("python manage.py shell -v 0 -c 'import script'", expected, code)
 
-    def follow(self, guide: str) -> None:
-        assert guide in DJANGO_GUIDES
-        self.run_page(GUIDES / guide)
+    def follow(self, heading: str) -> None:
+        self.run_page(GUIDE, blocks=parse_section(GUIDE, heading))
 
 
 @pytest.fixture
 def project(redis, tmp_path) -> Iterator[Project]:
     """Create the project as the first section of the Django guide does."""
     with closing(Project(tmp_path, redis)) as project:
-        page = GUIDES / "django.md"
-        end = page.read_text().partition("\n## ")[0].count("\n")
-        project.run_page(page, blocks=[each for each in parse_blocks(page) if each.line < end])
+        project.follow("Django")
         yield project
 
 
@@ -119,7 +116,7 @@ def test_each_job_runs_in_the_schema_of_its_tenant(postgres, project):
     project.manage("makemigrations customers shop")
     project.manage("migrate_schemas --shared")
     project.execute(TENANTS_DATA)
-    project.follow("django-tenants.md")
+    project.follow("django-tenants")
     request = "from django.test import Client; Client().get('/', headers={'Host': 'bolt'})"
     project.execute(request, "... has 1 orders")
     project.run("celery -A proj worker -P strategies -c 1", "bolt has 1 orders ... " * 2, "chain")
@@ -148,14 +145,14 @@ def test_each_job_runs_in_the_scope_of_its_tenant(project):
     project.add("blog/models.py", SCOPES_MODELS)
     project.manage("migrate --run-syncdb")
     project.execute(SCOPES_DATA)
-    project.follow("django-scopes.md")
+    project.follow("django-scopes")
     project.run("celery -A proj call blog.tasks.count_posts", "", "no tenant")
     project.run("celery -A proj worker -P strategies -c 1", "ScopeError", "no tenant")
 
 
 def test_an_overlay_configures_an_app_that_does_not_know_the_package(project):
     project.add("proj/settings.py", "INSTALLED_APPS.remove('celery_strategies')\n")
-    project.follow("packaged-app.md")
+    project.follow("An app that you don't maintain")
 
 
 BLOCKING_TASK = """
@@ -175,7 +172,7 @@ block.enqueue(2)
 
 
 def test_the_decorators_work_under_django_tasks(project):
-    project.follow("django-tasks.md")
+    project.follow("Django's task framework")
     project.add("proj/tasks.py", BLOCKING_TASK)
     project.execute(ENQUEUE)
     project.run("celery -A proj worker -P strategies -c 3", "saving", "debounce")
@@ -211,7 +208,7 @@ for client in (Client(enforce_csrf_checks=True), AsyncClient(enforce_csrf_checks
 
 def test_only_staff_members_reach_the_dashboard(project):
     project.add("proj/settings.py", "ALLOWED_HOSTS = ['*']\n")
-    project.follow("django-dashboard.md")
+    project.follow("Put the dashboard behind the staff login")
     project.manage("migrate")
     project.run("celery -A proj worker -P strategies -c 1", "", "worker")
     project.execute(VISITS)

@@ -43,7 +43,7 @@ def test_jobs_share_the_transaction(fixup, db, strategies_worker, monkeypatch, r
 
 def test_the_guide_passes_and_jobs_run_in_the_transaction_of_the_test(redis, tmp_path):
     with closing(PageRunner(tmp_path, redis)) as runner:
-        runner.run_page(ROOT / "docs" / "how-to" / "testing.md", install=False)
+        runner.run_page(ROOT / "docs" / "guides" / "testing.md", install=False)
         (tmp_path / "test_more.py").write_text(TESTS)
         command = "pytest -q --ds proj.settings -p celery.contrib.pytest test_more.py"
         runner.run(command, "... 2 passed ...", command)

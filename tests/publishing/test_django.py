@@ -1,4 +1,4 @@
-"""The Django integration described in docs/how-to/django.md."""
+"""The Django integration described in docs/guides/django.md."""
 
 from __future__ import annotations
 

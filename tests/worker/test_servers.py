@@ -1,4 +1,4 @@
-"""Workers and commands run with each kind of server that docs/how-to/redis.md names."""
+"""Workers and commands run with each kind of server that docs/operate/redis.md names."""
 
 from __future__ import annotations
 

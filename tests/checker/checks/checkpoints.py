@@ -1,4 +1,4 @@
-"""Jobs with checkpoints: the promises of ``docs/how-to/long-jobs.md``."""
+"""Jobs with checkpoints: the promises of ``docs/guides/long-jobs.md``."""
 
 from __future__ import annotations
 

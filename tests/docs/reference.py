@@ -1,0 +1,208 @@
+"""Write the reference pages that come from the code: ``python -m tests.docs.reference``.
+
+They are committed as plain Markdown, so that they can be read without building the site.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from pkgutil import resolve_name
+from textwrap import dedent
+
+import click
+from celery.bin.worker import worker
+
+import celery_strategies
+from celery_strategies.admin.exporter import HISTOGRAMS, METRICS
+from celery_strategies.cli import strategies
+from celery_strategies.patches import OPTION_GROUP, add_worker_options
+from tests.support.worker import ROOT
+
+REFERENCE = ROOT / "docs" / "reference"
+MARK = "<!-- The rest is written by `python -m tests.docs.reference`. -->"
+PUBLIC_NAMES = {
+    "Setup and tenants": "setup Publication Tenant tenant current_tenant tenant_middleware publish",
+    "Tasks": "limit limits_concurrency Backoff unique debounce checkpointed checkpoint last_checkpoint "
+    "lifespan fencing_token",
+    "Jobs and queues": "Client JobSelector JobState Backlog admin.Job",
+    "Topics and consumers": "topics.EventBus StrategyConsumerMixin",
+    "Testing": "testing.Worker testing.JobRecord",
+    "Exceptions": "StrategiesError ImproperlyConfigured FairShareError LimitError UniqueKeyError CheckpointError "
+    "admin.JobNotFoundError JobInterrupted JobYielded JobCancelled",
+}
+#: What the client's other methods take and return. The page names only their attributes.
+CLIENT_VALUES = (
+    "JobFailure JobPage FailureGroup OperationResult CancelResult Change Retention Usage UsageByTenant "
+    "Explanation Actor AuditEntry"
+)
+#: Members that only the package itself or Kombu uses.
+INTERNAL_MEMBERS = re.compile(
+    r"\w+\._.*|Client\.store|Job\.has_expired|JobSelector\.\w+|StrategyConsumerMixin\.(?!run$)\w+"
+)
+#: The logging calls that are documented, and their levels.
+LOG_LEVELS = {
+    "logger.warning": "WARNING",
+    "logger.error": "ERROR",
+    "logger.exception": "ERROR",
+    "logger.critical": "CRITICAL",
+}
+
+
+def render_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [header, ["---"] * len(header), *rows]
+    return "\n".join("| " + " | ".join(line) + " |" for line in lines)
+
+
+def render_docstring(text: str) -> Iterator[str]:
+    """Yield the paragraphs of a docstring as Markdown. Examples are left to the guides, where they are run."""
+    text = re.sub(r":\w+:`~?", "`", text).replace("``", "`")
+    for paragraph in re.split(r"\n\n(?=\S)", text):
+        title, _, body = paragraph.partition(":\n")
+        if title in ("Args", "Attributes", "Raises"):
+            items = (" ".join(item.split()) for item in re.split(r"\n(?=\S)", dedent(body)))
+            prefix = "- Raises " if title == "Raises" else "- "
+            yield "\n".join(re.sub(r"^([^:]+):", rf"{prefix}`\1`:", item) for item in items)
+        elif title not in ("Example", "Examples"):
+            yield re.sub(r"\n(?!- ) *", " ", paragraph).strip()
+
+
+def render_signature(name: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -> str:
+    """Return a call with the function's parameters and defaults."""
+    for node in ast.walk(function.args):
+        if isinstance(node, ast.arg):
+            node.annotation = None
+    parameters = re.sub(r"^(self|cls)\b(, )?", "", ast.unparse(function.args))
+    prefix = "await " if isinstance(function, ast.AsyncFunctionDef) else ""
+    return f"**`{prefix}{name}({parameters})`**"
+
+
+def render_class(node: ast.ClassDef) -> Iterator[str]:
+    """Yield a class's constructor, docstring, attributes and methods."""
+    docstring, attributes, methods = ast.get_docstring(node) or "", [], []
+    for member in node.body:
+        match member:
+            case ast.FunctionDef(name="__init__"):
+                yield render_signature(node.name, member)
+            case ast.FunctionDef(name=name) if not INTERNAL_MEMBERS.fullmatch(
+                f"{node.name}.{name}"
+            ):
+                text = list(render_docstring(ast.get_docstring(member)))
+                if any("property" in ast.unparse(each) for each in member.decorator_list):
+                    attributes.append(f"- `{name}`: {text[0]}")
+                else:
+                    methods += [render_signature(f"{node.name}.{name}", member), *text]
+            case ast.Assign(targets=[ast.Name(id=name)]) if name.isupper():
+                attributes.append(f"- `{name}`")
+    yield from (*render_docstring(docstring), "\n".join(attributes), *methods)
+
+
+def describe_value(name: str) -> list[str]:
+    value = resolve_name(f"celery_strategies.admin.{name}")
+    properties = [key for key, member in vars(value).items() if isinstance(member, property)]
+    attributes = ", ".join(f"`{key}`" for key in (*inspect.get_annotations(value), *properties))
+    return [f"`admin.{name}`", next(render_docstring(inspect.getdoc(value))), attributes]
+
+
+def render_python() -> Iterator[str]:
+    for title, names in PUBLIC_NAMES.items():
+        yield f"## {title}"
+        for name in names.split():
+            yield f"### {name}"
+            [node] = ast.parse(inspect.getsource(resolve_name(f"celery_strategies.{name}"))).body
+            if isinstance(node, ast.ClassDef):
+                yield from render_class(node)
+            else:
+                yield render_signature(name, node)
+                yield from render_docstring(ast.get_docstring(node))
+    yield from ("## Other values of the client", "Python's `help()` describes each attribute.")
+    yield render_table(
+        ["Class", "Meaning", "Attributes"], map(describe_value, CLIENT_VALUES.split())
+    )
+
+
+def render_options(command: click.Command, params: Iterable[click.Parameter]) -> list[str]:
+    records = (
+        param.get_help_record(click.Context(command))
+        for param in params
+        if isinstance(param, click.Option)
+    )
+    return [f"- `{name}`: {' '.join(text.split())}" for name, text in filter(None, records)]
+
+
+def render_group(group: click.Group, prefix: str = "") -> Iterator[str]:
+    """Yield a group's commands. The options that they all have are listed once."""
+    context = click.Context(group)
+    commands = {name: group.get_command(context, name) for name in group.list_commands(context)}
+    options = {name: render_options(each, each.params) for name, each in commands.items()}
+    first, *others = options.values()
+    shared = [line for line in first if all(line in lines for lines in others)]
+    if shared:
+        yield from ("All of its commands take these options:", "\n".join(shared))
+    for name, command in commands.items():
+        yield f"## {prefix}{name}"
+        if arguments := command.collect_usage_pieces(context)[1:]:
+            yield f"**`{prefix}{name} {' '.join(arguments)}`**"
+        yield from render_docstring(inspect.cleandoc(command.help).replace("\b", ""))
+        yield "\n".join(line for line in options[name] if line not in shared)
+        if example := (command.epilog or "").partition("Example: ")[2]:
+            yield f"Example: `{example}`"
+        if isinstance(command, click.Group):
+            yield from render_group(command, f"{name} ")
+
+
+def render_commands() -> Iterator[str]:
+    add_worker_options()
+    ours = [each for each in worker.params if getattr(each, "help_group", None) == OPTION_GROUP]
+    yield from ("## Options of celery worker", "\n".join(render_options(worker, ours)))
+    yield from render_group(strategies)
+
+
+def render_template(node: ast.expr) -> str:
+    """Return the text of a string expression, with ``...`` in place of each variable part."""
+    if isinstance(node, ast.JoinedStr):
+        return "".join(map(render_template, node.values))
+    return re.sub(r"%[.\d]*\w", "...", node.value) if isinstance(node, ast.Constant) else "..."
+
+
+def find_log_messages() -> Iterator[tuple[str, str]]:
+    """Yield the level and text of each message that the package logs at WARNING or above."""
+    for path in Path(celery_strategies.__file__).parent.rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Call) and (level := LOG_LEVELS.get(ast.unparse(node.func))):
+                text = " ".join(render_template(node.args[0]).split())
+                if text.strip(". "):
+                    yield level, text
+
+
+def render_metrics() -> Iterator[str]:
+    rows = [
+        [f"`celery_strategies_{name}`", ", ".join(map("`{}`".format, labels)), description]
+        for name, (description, labels, _) in {**METRICS, **HISTOGRAMS}.items()
+    ]
+    yield from ("## Metrics", render_table(["Metric", "Labels", "Description"], rows))
+    yield from (
+        "## Log messages",
+        render_table(["Level", "Message"], sorted(set(find_log_messages()))),
+    )
+
+
+RENDERERS = {
+    "python.md": render_python,
+    "commands.md": render_commands,
+    "metrics.md": render_metrics,
+}
+
+
+def render_page(name: str) -> str:
+    """Return a page's own introduction, followed by what comes from the code."""
+    introduction = (REFERENCE / name).read_text().partition(MARK)[0].strip()
+    return "\n\n".join([introduction, MARK, *filter(None, RENDERERS[name]())]) + "\n"
+
+
+if __name__ == "__main__":
+    for page in RENDERERS:
+        (REFERENCE / page).write_text(render_page(page))
