@@ -70,7 +70,7 @@ nav:
       - Settings: reference/settings.md
       - Commands: reference/commands.md
       - Python API: reference/python.md
-      - Metrics and log messages: reference/metrics.md
+      - Metrics: reference/metrics.md
       - Compatibility with Celery: reference/compatibility.md
       - Glossary: reference/glossary.md
   - Background:

@@ -9,14 +9,12 @@ import ast
 import inspect
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from pathlib import Path
 from pkgutil import resolve_name
 from textwrap import dedent
 
 import click
 from celery.bin.worker import worker
 
-import celery_strategies
 from celery_strategies.admin.exporter import HISTOGRAMS, METRICS
 from celery_strategies.cli import strategies
 from celery_strategies.patches import OPTION_GROUP, add_worker_options
@@ -43,13 +41,9 @@ CLIENT_VALUES = (
 INTERNAL_MEMBERS = re.compile(
     r"\w+\._.*|Client\.store|Job\.has_expired|JobSelector\.\w+|StrategyConsumerMixin\.(?!run$)\w+"
 )
-#: The logging calls that are documented, and their levels.
-LOG_LEVELS = {
-    "logger.warning": "WARNING",
-    "logger.error": "ERROR",
-    "logger.exception": "ERROR",
-    "logger.critical": "CRITICAL",
-}
+#: The introductions explain these once.
+COMMON_OPTIONS = ("--queue", "--tenant", "--task", "--json", "-n", "--force", "--dry-run")
+COMMON_PARAMETERS = ("dry_run:", "on_progress:", "task_id:")
 
 
 def render_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -65,7 +59,11 @@ def render_docstring(text: str) -> Iterator[str]:
         if title in ("Args", "Attributes", "Raises"):
             items = (" ".join(item.split()) for item in re.split(r"\n(?=\S)", dedent(body)))
             prefix = "- Raises " if title == "Raises" else "- "
-            yield "\n".join(re.sub(r"^([^:]+):", rf"{prefix}`\1`:", item) for item in items)
+            yield "\n".join(
+                re.sub(r"^([^:]+):", rf"{prefix}`\1`:", item)
+                for item in items
+                if not item.startswith(COMMON_PARAMETERS)
+            )
         elif title not in ("Example", "Examples"):
             yield re.sub(r"\n(?!- ) *", " ", paragraph).strip()
 
@@ -128,7 +126,7 @@ def render_options(command: click.Command, params: Iterable[click.Parameter]) ->
     records = (
         param.get_help_record(click.Context(command))
         for param in params
-        if isinstance(param, click.Option)
+        if isinstance(param, click.Option) and param.opts[-1] not in COMMON_OPTIONS
     )
     return [f"- `{name}`: {' '.join(text.split())}" for name, text in filter(None, records)]
 
@@ -144,8 +142,11 @@ def render_group(group: click.Group, prefix: str = "") -> Iterator[str]:
         yield from ("All of its commands take these options:", "\n".join(shared))
     for name, command in commands.items():
         yield f"## {prefix}{name}"
-        if arguments := command.collect_usage_pieces(context)[1:]:
-            yield f"**`{prefix}{name} {' '.join(arguments)}`**"
+        common = [
+            f"[{each.opts[-1]}]" for each in command.params if each.opts[-1] in COMMON_OPTIONS
+        ]
+        if usage := [*command.collect_usage_pieces(context)[1:], *common]:
+            yield f"**`{prefix}{name} {' '.join(usage)}`**"
         yield from render_docstring(inspect.cleandoc(command.help).replace("\b", ""))
         yield "\n".join(line for line in options[name] if line not in shared)
         if example := (command.epilog or "").partition("Example: ")[2]:
@@ -161,33 +162,12 @@ def render_commands() -> Iterator[str]:
     yield from render_group(strategies)
 
 
-def render_template(node: ast.expr) -> str:
-    """Return the text of a string expression, with ``...`` in place of each variable part."""
-    if isinstance(node, ast.JoinedStr):
-        return "".join(map(render_template, node.values))
-    return re.sub(r"%[.\d]*\w", "...", node.value) if isinstance(node, ast.Constant) else "..."
-
-
-def find_log_messages() -> Iterator[tuple[str, str]]:
-    """Yield the level and text of each message that the package logs at WARNING or above."""
-    for path in Path(celery_strategies.__file__).parent.rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.Call) and (level := LOG_LEVELS.get(ast.unparse(node.func))):
-                text = " ".join(render_template(node.args[0]).split())
-                if text.strip(". "):
-                    yield level, text
-
-
 def render_metrics() -> Iterator[str]:
     rows = [
         [f"`celery_strategies_{name}`", ", ".join(map("`{}`".format, labels)), description]
         for name, (description, labels, _) in {**METRICS, **HISTOGRAMS}.items()
     ]
-    yield from ("## Metrics", render_table(["Metric", "Labels", "Description"], rows))
-    yield from (
-        "## Log messages",
-        render_table(["Level", "Message"], sorted(set(find_log_messages()))),
-    )
+    yield render_table(["Metric", "Labels", "Description"], rows)
 
 
 RENDERERS = {

@@ -1,4 +1,4 @@
-"""The reference covers every setting, command, metric, log message and public name."""
+"""The reference covers every setting, command, metric and public name."""
 
 from __future__ import annotations
 
