@@ -1,1 +1,1 @@
-"""The inventory of Celery's worker surface. ``python -m tests.inventory`` writes ``docs/reference/compatibility.md``."""
+"""The inventory of Celery's worker surface. ``python -m tests.inventory`` writes the compatibility page."""
