@@ -86,8 +86,8 @@ def limit(
         duration: The number of seconds, at least 10, after which a running job stops counting
             against ``to``. By default a job counts until it finishes.
         cost: How many units of ``rate`` and ``burst`` a job uses, instead of one: a number, or a
-            callable that receives the job's arguments. A job that costs more than the burst starts
-            when the whole burst is available, and later jobs wait for the rest.
+            callable that receives the job's arguments. A job starts when one unit is
+            available, and later jobs wait for the rest.
 
     Returns:
         A decorator for a task function, a task class or a task.
