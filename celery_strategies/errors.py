@@ -27,7 +27,7 @@ class FairShareError(StrategiesError, ValueError):
 
 
 class LimitError(StrategiesError, ValueError):
-    """The ``key`` or ``cost`` callable of a limit failed for a job, which becomes a dead letter."""
+    """The ``key`` or ``cost`` callable of a limit failed for a job, which is kept as failed."""
 
 
 class UniqueKeyError(StrategiesError, ValueError):

@@ -26,8 +26,8 @@ groups:
         annotations:
           summary: "A job of {{ $labels.queue }} has been running for {{ $value | humanizeDuration }}."
 
-      - alert: CeleryHighLatency
-        expr: celery_strategies_latency_seconds > 15 * 60 # the longest acceptable wait
+      - alert: CeleryLongWait
+        expr: celery_strategies_oldest_wait_seconds > 15 * 60 # the longest acceptable wait
         for: 2m
         annotations:
           summary: "A job of {{ $labels.queue }} has been waiting for {{ $value | humanizeDuration }}."
@@ -85,7 +85,7 @@ groups:
         annotations:
           summary: "{{ $value }} ordered sequences of {{ $labels.queue }} wait until a failed job is retried or deleted."
 
-      - alert: CeleryDeadLetters
+      - alert: CeleryAbortedJobs
         expr: celery_strategies_failed_not_run > 0
         for: 1m
         annotations:

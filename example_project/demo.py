@@ -73,7 +73,7 @@ def show_fair_share() -> None:
 
 
 def show_long_job() -> None:
-    """Let a long job give way to another customer, and move to a new worker in a deploy."""
+    """Let a long job yield to another customer, and move to a new worker in a deploy."""
     print("\nLong job: Acme exports 12 pages on the only slot. Then Bolt queues one job.")
     tasks.export_pages.delay("Acme", 12)
     with run_worker("exports", name="old") as old:

@@ -61,11 +61,13 @@ def create_venv() -> None:
     python = VENV / "bin" / "python"
     if python.exists() and python.with_name("pip").exists():
         return
+    # Keep the packages of an environment that only lacks pip, such as one that uv has created.
+    create = [sys.executable, "-m", "venv", *([] if python.exists() else ["--clear"])]
     if find_spec("ensurepip"):
-        run(sys.executable, "-m", "venv", "--clear", VENV)
+        run(*create, VENV)
         return
     # Debian and Ubuntu ship ensurepip in a separate package, python3-venv.
-    run(sys.executable, "-m", "venv", "--clear", "--without-pip", VENV)
+    run(*create, "--without-pip", VENV)
     unpack_debian_packages(VENV / "debian", "python3-pip-whl")
     wheel = next((VENV / "debian").rglob("pip-*.whl"))
     run(python, wheel / "pip", "install", "--no-index", wheel)

@@ -11,7 +11,6 @@ from dataclasses import replace
 from celery import Celery
 
 from celery_strategies.admin.formatting import format_limit_name
-from celery_strategies.admin.latency import add_latencies
 from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.snapshot import (
@@ -26,6 +25,7 @@ from celery_strategies.admin.snapshot import (
     TenantState,
     get_queued_state,
 )
+from celery_strategies.admin.wait import add_waits
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
 from celery_strategies.broker.keys import DEFAULT_NAMES
@@ -315,7 +315,7 @@ class _Collector:
             throttled=states[JobState.THROTTLED] + sum(tenant.throttled for tenant in tenants),
             paused=states[JobState.PAUSED] + sum(tenant.paused for tenant in tenants),
             running=len(self.jobs_by_queue[name]),
-            failed=record.dead_letters,
+            failed=record.failed_jobs,
         )
         workers = [worker for worker in self.workers if worker.is_alive and name in worker.queues]
         top_priority = max((worker.consumer_priority for worker in workers), default=0)
@@ -343,14 +343,14 @@ class _Collector:
                 task: _build_activity(stats, recent.get(task, Stats()), window_seconds)
                 for task, stats in totals.items()
             },
-            failed_not_run=max(0, record.dead_letters - record.evictable - stopping_jobs),
+            failed_not_run=max(0, record.failed_jobs - record.evictable - stopping_jobs),
             stopped_sequences=stopped,
             unique_keys=record.unique_keys,
             failed_dropped=record.evicted,
             usage=usage,
             usage_counters=counters,
         )
-        return add_latencies(self.reader, queue, record, self.now)
+        return add_waits(self.reader, queue, record, self.now)
 
     def _collect_stopped(self, queue: str, record: QueueRecord) -> list[StoppedSequence]:
         """Return the ordered sequences of a queue that have stopped at a failure."""

@@ -51,7 +51,7 @@ METRICS = {
     "slots_wanted": Metric("Running jobs plus jobs that are ready to start.", ("queue",)),
     "longest_run_seconds": Metric("Runtime of the oldest running job.", ("queue",)),
     "consumers": Metric("Workers that consume a queue, excluding standby workers.", ("queue",)),
-    "latency_seconds": Metric(
+    "oldest_wait_seconds": Metric(
         "Age of the oldest waiting job whose tenant is within its limit. Absent if unknown. May be a lower bound.",
         ("queue",),
     ),
@@ -224,8 +224,8 @@ class MetricsCollector(Collector):
         oldest = min((job.started_at for job in queue.running_jobs), default=snapshot.now)
         yield "longest_run_seconds", (queue.name,), snapshot.now - oldest
         yield "consumers", (queue.name,), len(queue.consumers)
-        if queue.latency is not None and queue.latency.is_known:
-            yield "latency_seconds", (queue.name,), queue.latency.seconds
+        if queue.wait is not None and queue.wait.is_known:
+            yield "oldest_wait_seconds", (queue.name,), queue.wait.seconds
         yield "starving", (queue.name,), bool(queue.starving_behind)
         stopped = sum(each.has_failed for each in queue.stopped_sequences)
         yield "stopped_sequences", (queue.name,), stopped

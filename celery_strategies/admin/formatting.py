@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from datetime import datetime
 
 from celery_strategies.admin.models import CancelResult, OperationResult
-from celery_strategies.admin.snapshot import Latency, get_percent
+from celery_strategies.admin.snapshot import Wait, get_percent
 from celery_strategies.broker.models import INDEFINITELY, LimitId
 from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.utils import format_count as format_count
@@ -36,11 +36,11 @@ def format_runtime(seconds: float | None) -> str:
     return f"{1000 * seconds:.3g} ms" if seconds < 0.9995 else format_duration(seconds)
 
 
-def format_latency(latency: Latency | None) -> str:
-    """Format a queue latency, such as ``3.2 s`` or ``>= 21 min``."""
-    if latency is None or not latency.is_known:
+def format_wait(wait: Wait | None) -> str:
+    """Format a queue wait, such as ``3.2 s`` or ``>= 21 min``."""
+    if wait is None or not wait.is_known:
         return UNKNOWN
-    return (">= " if latency.is_lower_bound else "") + format_duration(latency.seconds)
+    return (">= " if wait.is_lower_bound else "") + format_duration(wait.seconds)
 
 
 def format_throughput(per_second: float | None) -> str:

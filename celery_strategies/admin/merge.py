@@ -8,7 +8,6 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any, TypeVar
 
-from celery_strategies.admin.latency import get_oldest
 from celery_strategies.admin.snapshot import (
     Activity,
     JobCounts,
@@ -18,6 +17,7 @@ from celery_strategies.admin.snapshot import (
     Task,
     TenantState,
 )
+from celery_strategies.admin.wait import get_oldest
 from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
 
@@ -89,7 +89,7 @@ def _merge_queues(parts: list[Queue]) -> Queue:
         limit=_merge_limits([part.limit for part in parts]),
         activity=Activity.add_up(part.activity for part in parts),
         activity_by_task=_merge_by_key((part.activity_by_task for part in parts), Activity.add_up),
-        latency=get_oldest(part.latency for part in parts),
+        wait=get_oldest(part.wait for part in parts),
         stalled_seconds=max(part.stalled_seconds for part in parts),
         starving_behind=list(dict.fromkeys(_concatenate(parts, "starving_behind"))),
         usage=UsageByTenant.add_up(part.usage for part in parts),
@@ -105,7 +105,7 @@ def _merge_tenants(parts: list[TenantState]) -> TenantState:
         parts[0],
         **_add_up(parts, "waiting", "throttled", "paused", "running"),
         limits=(own, overall),
-        latency=get_oldest(part.latency for part in parts),
+        wait=get_oldest(part.wait for part in parts),
         usage=Usage.add_up(usages) if usages else None,
         slot_wait=get_oldest(part.slot_wait for part in parts),
     )

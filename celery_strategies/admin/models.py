@@ -32,7 +32,7 @@ class JobFailure:
         reason: The exception's message, or why no worker could run the job.
         traceback: None if no task code raised the exception.
         failed_at: By the Redis clock.
-        has_run: False if the job never started. Such a job is dropped only if Redis is nearly full.
+        has_run: False if the job never started. Such jobs have a memory budget of their own.
     """
 
     error: str

@@ -44,10 +44,10 @@ class JobState(str, Enum):
 QUEUED_STATES = frozenset((JobState.WAITING, JobState.THROTTLED, JobState.PAUSED))
 
 
-class Latency(NamedTuple):
+class Wait(NamedTuple):
     """The age of the oldest waiting or due job, counted from its publication, ETA or yield. Without one, it is 0.
 
-    A job that waits for a limit of its tenant or task counts for the tenant's latency, but not for the queue's.
+    A job that waits for a limit of its tenant or task counts for the tenant's wait, but not for the queue's.
     """
 
     seconds: float
@@ -167,11 +167,11 @@ class TenantState:
     #: Its limit in this queue, and its overall limit.
     limits: tuple[Limit, Limit]
     #: None if unknown.
-    latency: Latency | None = None
+    wait: Wait | None = None
     #: The tenant's part of ``Queue.usage``. None if it has none, or is not among the heaviest tenants.
     usage: Usage | None = None
-    #: Like ``latency``, but only of the jobs that lack nothing but a slot.
-    slot_wait: Latency | None = None
+    #: Like ``wait``, but only of the jobs that lack nothing but a slot.
+    slot_wait: Wait | None = None
 
     @cached_property
     def limit(self) -> Limit:
@@ -244,9 +244,9 @@ class Queue:
     #: How many of the queue's jobs hold a unique or debounce key.
     unique_keys: int
     #: None if unknown.
-    latency: Latency | None = None
+    wait: Wait | None = None
     #: The age of the oldest job in each list that is not paused. On a cluster, see the partitions' snapshots.
-    ages: dict[JobList, Latency | None] = field(default_factory=dict)
+    ages: dict[JobList, Wait | None] = field(default_factory=dict)
     #: For at least how many seconds the next job has been the same, although its limits let it start.
     stalled_seconds: float = 0
     #: The queues because of which this one starves, in any partition.

@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from heapq import nlargest
 
-from celery_strategies.admin.latency import get_oldest
-from celery_strategies.admin.snapshot import Latency, Queue, TenantState
+from celery_strategies.admin.snapshot import Queue, TenantState, Wait
+from celery_strategies.admin.wait import get_oldest
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, shorten_name
 
 #: The overview lists this many tenants: those of its chart, and others for their waits.
@@ -25,9 +25,9 @@ class TenantRow:
     queues: dict[str, TenantState]
 
     @property
-    def wait(self) -> Latency | None:
+    def wait(self) -> Wait | None:
         """For how long its oldest job has been waiting for a slot or a limit."""
-        return get_oldest(each.latency for each in self.queues.values())
+        return get_oldest(each.wait for each in self.queues.values())
 
     def count(self, state: str) -> int:
         """Return the number of its jobs in a state."""

@@ -26,7 +26,7 @@ PRIORITY_DIGITS = "".join(map(str, range(MAX_PRIORITY_LEVELS)))
 #: The header of a retry that holds the ``sequence_id`` of the job that has published it. A retry that arrives in that
 #: sequence goes to its front. In any other, it is a new job.
 SEQUENCE_HEADER = "x-strategies-sequence"
-#: The message property with the Unix time of publication, from which queue latency is computed. Unlike a header, tasks
+#: The message property with the Unix time of publication, from which queue wait is computed. Unlike a header, tasks
 #: do not see it.
 SENT_AT_PROPERTY = "sent_at"
 #: The header with the Unix time of publication, which shows that a producer has tried to set the tenant or group.

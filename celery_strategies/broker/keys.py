@@ -217,15 +217,15 @@ class Keys:
         return self._build("timers", queue)
 
     def unreported(self, queue: str) -> str:
-        """Return the key of the sorted set of the dead letters that must still take Celery's failure path."""
+        """Return the key of the sorted set of the failed jobs that must still take Celery's failure path."""
         return self._build("unreported", queue)
 
     def dead(self, queue: str) -> str:
-        """Return the key of a queue's dead letter stream."""
+        """Return the key of a queue's stream of failed jobs."""
         return self._build("dead", queue)
 
     def evictable(self, queue: str) -> str:
-        """Return the key of the sorted set of the dead letters that the retention may drop."""
+        """Return the key of the sorted set of the failed jobs that the retention may drop."""
         return self._build("evictable", queue)
 
     def unique(self, key: str) -> str:

@@ -121,7 +121,7 @@ def rollback(client: Client, queue: str | None = None) -> None:
 def retention(client: Client, auto_size: bool, force: bool, as_json: bool, **values: float) -> None:
     """Show or change how many failed jobs are kept.
 
-    The oldest are dropped first. A job that has never started is dropped only if Redis is nearly full.
+    The oldest are dropped first. Jobs that have never started have a memory budget of their own.
     """
     changes: dict[str, Any] = {name: int(value) for name, value in values.items()}
     if auto_size and "megabytes" in changes:

@@ -16,7 +16,6 @@ from celery_strategies.admin.formatting import (
     format_concurrency,
     format_count,
     format_fraction,
-    format_latency,
     format_limit_notes,
     format_pause,
     format_rate,
@@ -24,6 +23,7 @@ from celery_strategies.admin.formatting import (
     format_task,
     format_throughput,
     format_time,
+    format_wait,
 )
 from celery_strategies.admin.snapshot import Activity, Partition, Queue, Task
 from celery_strategies.cli.options import (
@@ -45,7 +45,7 @@ MAX_STATUS_TASKS = 10
 def status(client: Client, watch: bool, as_json: bool) -> None:
     """Show the queues, the busiest tasks, and the workers.
 
-    Latency is the age of the oldest waiting job whose tenant is within its limit. Throughput, failure rate and run
+    Wait is the age of the oldest waiting job whose tenant is within its limit. Throughput, failure rate and run
     time cover the last five minutes. "-" means unknown, or that nothing has happened from which to compute the figure.
     """
     while True:
@@ -77,7 +77,7 @@ def _print_status_json(snapshot: Snapshot) -> None:
             "lock_holder": queue.lock_holder,
             "paused_until": queue.limit.paused_until,
             "paused_tenants": _get_paused_tenants(queue),
-            "latency": queue.latency,
+            "wait": queue.wait,
             "starving_behind": queue.starving_behind,
             "stopped_sequences": len(queue.stopped_sequences),
             "failed_dropped": queue.failed_dropped,
@@ -136,14 +136,14 @@ def _print_queues(snapshot: Snapshot) -> None:
             queue.name,
             *(queue.counts[state] for state in JobState),
             len(queue.consumers),
-            format_latency(queue.latency),
+            format_wait(queue.wait),
             format_throughput(queue.activity.throughput),
             format_fraction(queue.activity.failure_rate),
             _format_roles(queue),
         )
         for queue in snapshot.queues.values()
     ]
-    figures = ("consumers", "latency", "throughput", "failure rate")
+    figures = ("consumers", "wait", "throughput", "failure rate")
     print_table(("queue", *(state.value for state in JobState), *figures, ""), rows)
 
 

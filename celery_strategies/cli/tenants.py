@@ -15,11 +15,11 @@ from celery_strategies.admin.formatting import (
     format_count,
     format_duration,
     format_fraction,
-    format_latency,
     format_pause,
     format_runtime,
     format_tenant,
     format_time,
+    format_wait,
 )
 from celery_strategies.admin.snapshot import TenantState
 from celery_strategies.admin.tenants import TenantRow, build_rows
@@ -72,7 +72,7 @@ def tenants(
         title += f", and {format_count(unclassified)} not yet classified by tenant"
     print_line(title)
     if rows:
-        headers = ("tenant", *STATES, "latency", "weight", "limit", "")
+        headers = ("tenant", *STATES, "wait", "weight", "limit", "")
         print_table(headers, list(map(_format_jobs, rows)), max_rows)
     if not usage.total.is_empty:
         _print_usage(scope, usage, max_rows)
@@ -88,7 +88,7 @@ def _describe_tenant(row: TenantRow, whole: UsageByTenant) -> dict[str, object]:
     return {
         "name": row.name,
         **{state: row.count(state) for state in STATES},
-        "latency": row.wait,
+        "wait": row.wait,
         "weight": {queue: each.weight for queue, each in row.queues.items()},
         "limit": {queue: each.limit for queue, each in row.queues.items()},
         "usage": row.usage and _describe_usage(whole, row.usage),
@@ -141,7 +141,7 @@ def _format_jobs(row: TenantRow) -> tuple[Cell, ...]:
     return (
         format_tenant(row.name),
         *map(row.count, STATES),
-        format_latency(row.wait),
+        format_wait(row.wait),
         _format_by_queue(row, lambda each: f"{each.weight:g}"),
         _format_by_queue(row, lambda each: format_concurrency(each.limit)),
         _format_by_queue(row, _format_pause),

@@ -26,8 +26,8 @@ from celery_strategies.broker.store import Store
 from celery_strategies.broker.usage.encoding import encode_stats_entry
 from celery_strategies.broker.usage.models import OutcomeKind
 from celery_strategies.consumer.outcomes import (
+    Aborted,
     BackedOff,
-    DeadLettered,
     Discarded,
     Failed,
     Finished,
@@ -64,7 +64,7 @@ class Delivery:
     #: Whether ``message.ack()`` has been called. That alone sends nothing to Redis.
     is_acked = False
     #: What ``message.reject()`` results in. By default, the message is dropped.
-    reject_as: DeadLettered | None = None
+    reject_as: Aborted | None = None
     #: When the job has started, in ``time.monotonic()`` seconds.
     started_at: float | None = None
     #: The seconds for which the job has run before it has yielded.
@@ -92,7 +92,7 @@ class Delivery:
                 envelope["headers"] = {}
             self.message = Message(envelope, channel=self._channel)
         except Exception as error:  # Whatever the error, every other slot would raise it too.
-            return DeadLettered(f"not a Kombu message: {error!r}", FailureCause.INVALID)
+            return Aborted(f"not a Kombu message: {error!r}", FailureCause.INVALID)
         if not has_headers:  # Kombu's own recovery would delete such a message.
             with self.slot.stores.acquire() as store:
                 store.replace_reserved_message(reservation.tag, reservation.queue, envelope)
@@ -204,9 +204,9 @@ class Delivery:
                 store.yield_job(tag, message, counted_as)
             case Failed(error, with_arguments):
                 store.keep_failed(tag, error, counted_as, with_arguments=with_arguments)
-            case DeadLettered(reason, cause, traceback):
+            case Aborted(reason, cause, traceback):
                 started = self.started_at is not None
-                store.dead_letter(tag, reason, cause, started=started, traceback=traceback)
+                store.fail_job(tag, reason, cause, started=started, traceback=traceback)
 
     def close(self) -> None:
         """End the job's run, and ignore further acks and rejects.

@@ -38,7 +38,7 @@ from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.delivery import Delivery, get_delivery
 from celery_strategies.consumer.outcomes import (
-    DeadLettered,
+    Aborted,
     Failed,
     Finished,
     Lost,
@@ -257,7 +257,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         return delivery.open()
 
     def _report_next_failure(self) -> bool:
-        """Claim and report one dead letter of the worker's queues, and return whether there was one."""
+        """Claim and report one failed job of the worker's queues, and return whether there was one."""
         slot, context = self._slot, self._slot.context
         slot.table.worker.has_unreported_failures = False
         claim_ms = int(context.settings.stale_after * 1000)
@@ -267,10 +267,10 @@ class StrategyConsumerMixin(ConsumerMixin):
             return False
         slot.table.worker.has_unreported_failures = True
         try:
-            disposal = self._report_dead_letter(failure)
+            disposal = self._report_failed_job(failure)
         except Exception:  # The claim expires, and a slot tries again.
             logger.exception(
-                "Cannot report the failure of dead letter %s of queue %s",
+                "Cannot report the failed job %s of queue %s",
                 failure.entry_id,
                 failure.queue,
             )
@@ -287,8 +287,8 @@ class StrategyConsumerMixin(ConsumerMixin):
     def _apply_command(self, command: ControlCommand) -> None:
         """Apply a command from the main process, on behalf of all slots of this process."""
 
-    def _report_dead_letter(self, failure: Failure) -> Disposal:
-        """Tell a dead letter's callers, if this kind of job has any. Return what becomes of the letter."""
+    def _report_failed_job(self, failure: Failure) -> Disposal:
+        """Tell a failed job's callers, if this kind of job has any. Return what becomes of the record."""
         return Disposal.KEEP
 
     def _on_slot_idle(self) -> None:
@@ -367,9 +367,9 @@ class StrategyConsumerMixin(ConsumerMixin):
             raise exc
 
     def on_decode_error(self, message: Any, exc: Exception) -> None:
-        """Keep a message whose body cannot be decoded as a dead letter. Kombu would drop it."""
+        """Keep a message whose body cannot be decoded as failed. Kombu would drop it."""
         reason = f"cannot be decoded: {truncate_line(repr(exc))}"
-        get_delivery(message).reject_as = DeadLettered(reason, FailureCause.INVALID)
+        get_delivery(message).reject_as = Aborted(reason, FailureCause.INVALID)
         message.reject()
 
     def _consume_from(self, *consumers: Consumer) -> Any:

@@ -86,7 +86,7 @@ class Failed(Outcome):
 
 
 @dataclass
-class DeadLettered(Outcome):
+class Aborted(Outcome):
     """The job cannot be run or completed. The message is kept, and a slot later reports the failure to its callers."""
 
     reason: str

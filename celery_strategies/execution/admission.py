@@ -26,7 +26,7 @@ from celery_strategies.broker.models import (
     TaskLimit,
 )
 from celery_strategies.consumer.outcomes import (
-    DeadLettered,
+    Aborted,
     Discarded,
     Outcome,
     Postponed,
@@ -112,7 +112,7 @@ def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | N
         try:
             delivery.limits = call.get_limits(args, kwargs, parse_tenant_name(header))
         except LimitError as error:
-            return DeadLettered(str(error), FailureCause.ERROR)
+            return Aborted(str(error), FailureCause.ERROR)
     limits = [*_get_pause(delivery, call), *delivery.limits]
     trailer = delivery.unique_trailer
     if trailer and trailer.mode == "debounce":

@@ -39,8 +39,8 @@ from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.usage.encoding import encode_yield_entry
 from celery_strategies.consumer.delivery import Delivery
 from celery_strategies.consumer.outcomes import (
+    Aborted,
     BackedOff,
-    DeadLettered,
     Failed,
     Finished,
     Lost,
@@ -328,7 +328,7 @@ class TaskDelivery(Delivery):
             or should_keep_failed(request.task, self.message)
         ):
             text, traceback = truncate_line(repr(reason)), describe_failure(value).traceback
-            self.settle(DeadLettered(f"rejected: {text}", REJECT_CAUSE, traceback))
+            self.settle(Aborted(f"rejected: {text}", REJECT_CAUSE, traceback))
         elif is_retry or error is None or isinstance(error, Ignore):
             self.count_as("retried" if is_retry else "succeeded", request.type)
         elif is_expected(request.task, self.raised or error):
@@ -404,11 +404,11 @@ class TaskDelivery(Delivery):
         if self.has_retried:
             return (
                 Finished()
-            )  # The retry continues the job. A dead letter would also report it as failed.
+            )  # The retry continues the job. Keeping it would also report it as failed.
         if isinstance(error, MemoryError) and has_started and not self.is_acked:
             return Requeued(RequeueReason.CRASHED)  # Celery leaves the message to be redelivered.
         prefix = "cannot record the outcome: " if has_started else ""
-        return DeadLettered(prefix + truncate_line(repr(error)), FailureCause.ERROR)
+        return Aborted(prefix + truncate_line(repr(error)), FailureCause.ERROR)
 
     def _build_backoff(self, backoff: Backoff) -> BackedOff:
         """Return the outcome that suspends the limits which an exception names, and puts the job back."""
@@ -446,7 +446,7 @@ class TaskDelivery(Delivery):
         if (
             self.checkpointer is not None
             and self.outcome is None
-            and isinstance(outcome, (Requeued, Failed, DeadLettered))
+            and isinstance(outcome, (Requeued, Failed, Aborted))
         ):
             self.checkpointer.flush()
         super().settle(outcome)

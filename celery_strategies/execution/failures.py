@@ -1,4 +1,4 @@
-"""Take Celery's failure path for a dead letter: store the state, fail its chord and chain, and call its errbacks."""
+"""Take Celery's failure path for a failed job: store the state, fail its chord and chain, and call its errbacks."""
 
 from __future__ import annotations
 
@@ -173,7 +173,7 @@ def find_task_names(payload: object) -> Iterator[str]:
 def report_failure(
     app: Celery, failure: Failure, event_dispatcher: EventDispatcher | None
 ) -> Disposal:
-    """Tell a dead letter's callers that the job has failed, and return what becomes of the letter.
+    """Tell a job's callers that it has failed, and return what becomes of the record.
 
     Raises:
         Exception: Whatever the result backend raises, or the broker when an errback is published.
@@ -199,7 +199,7 @@ def report_failure(
         and (is_first_report or state != states.FAILURE)
         and state in states.READY_STATES
     ):
-        # A chord may not have counted the result yet. Retrying the dead letter then completes the chord.
+        # A chord may not have counted the result yet. Retrying the failed job then completes the chord.
         if request.chord:
             return disposal
         # If the success may be an earlier job's, an errback could give it a second outcome. An operator decides.

@@ -47,7 +47,7 @@ from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.delivery import get_delivery
 from celery_strategies.consumer.mixin import StrategyConsumerMixin
-from celery_strategies.consumer.outcomes import DeadLettered, Discarded, Scheduled
+from celery_strategies.consumer.outcomes import Aborted, Discarded, Scheduled
 from celery_strategies.consumer.slot import RETRY_DELAY, Slot
 from celery_strategies.errors import LimitError
 from celery_strategies.execution import coroutines, upstream
@@ -153,7 +153,7 @@ class TaskConsumer(StrategyConsumerMixin):
     def _apply_command(self, command: ControlCommand) -> None:
         self.runner.apply(command)
 
-    def _report_dead_letter(self, failure: Failure) -> Disposal:
+    def _report_failed_job(self, failure: Failure) -> Disposal:
         return report_failure(self.runner.app, failure, self.runner.event_dispatcher)
 
     def _on_slot_idle(self) -> None:
@@ -363,17 +363,17 @@ class TaskRunner(Consumer):
     call_soon_ack = call_soon
 
     def on_decode_error(self, message: Message, exc: Exception) -> None:
-        """Keep an undecodable message as a dead letter. Celery would ack it."""
+        """Keep an undecodable message as failed. Celery would ack it."""
         keep_if_rejected(message, f"cannot be decoded: {exc!r}")
         message.reject()
 
     def on_unknown_message(self, body: object, message: Message) -> None:
-        """Let Celery reject a message that names no task, and keep it as a dead letter."""
+        """Let Celery reject a message that names no task, and keep it as failed."""
         keep_if_rejected(message, "not a task message")
         super().on_unknown_message(body, message)
 
     def on_unknown_task(self, body: object, message: Message, exc: Exception) -> None:
-        """Postpone the job of an unregistered task. After the grace period, let Celery reject it as a dead letter."""
+        """Postpone the job of an unregistered task. After the grace period, let Celery reject it, and keep it."""
         delivery = get_task_delivery(message)
         # The body is not verified yet, because perhaps only the workers that know the task can decode it.
         fields = message.headers if "task" in message.headers else message.payload
@@ -389,7 +389,7 @@ class TaskRunner(Consumer):
             super().on_unknown_task(body, message, exc)
 
     def on_invalid_task(self, body: object, message: Message, exc: Exception) -> None:
-        """Let Celery reject a malformed task message, and keep it as a dead letter."""
+        """Let Celery reject a malformed task message, and keep it as failed."""
         keep_if_rejected(message, f"invalid task message: {exc!r}")
         super().on_invalid_task(body, message, exc)
 
@@ -455,8 +455,8 @@ def get_required_header(settings: Settings) -> str | None:
 def keep_if_rejected(
     message: Message, reason: str, cause: FailureCause = FailureCause.INVALID
 ) -> None:
-    """Make the reject of a message, which Celery is about to send, keep it as a dead letter."""
-    get_delivery(message).reject_as = DeadLettered(reason, cause)
+    """Make the reject of a message, which Celery is about to send, keep it as failed."""
+    get_delivery(message).reject_as = Aborted(reason, cause)
 
 
 def get_task_delivery(message: Any) -> TaskDelivery:

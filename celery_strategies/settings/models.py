@@ -132,13 +132,13 @@ class Settings:
         stop_at_failure: Queues whose ordered sequences wait for an operator when a job has failed.
         consumer_priority: The worker stands by for consumers with a higher value.
         partition: The partition of a cluster that the worker serves; None to derive it from the queues.
-        max_deliveries: Process crashes after which a job is dead-lettered; 0 means unlimited.
+        max_deliveries: Process crashes after which a job is kept as failed; 0 means unlimited.
         stale_after: Length of a worker's lease, in seconds.
         heartbeat_interval: Seconds between two renewals of the lease.
         lost_job_grace: Seconds for which the started jobs of a worker without a lease are not reported as lost.
         unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
         sentinel_pause: Whether workers pause and disconnect all clients of the old primary in a Sentinel failover.
-        time_slice: Seconds for which a job runs before it gives way at a checkpoint.
+        time_slice: Seconds for which a job runs before it yields at a checkpoint.
         fair_share: The tenant resolver, called with a ``Publication``, or True if producers set the header themselves.
         fair_share_by: Whether tenants share job starts or run time.
         fair_key_header: Header that holds the tenant.

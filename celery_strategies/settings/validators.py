@@ -162,7 +162,7 @@ def _validate_seconds(setting: str, value: object, minimum: float, maximum: floa
 
 
 def validate_time_slice(setting: str, value: object) -> float:
-    """Require a number of seconds of at least 0. With infinity, a job never gives way."""
+    """Require a number of seconds of at least 0. With infinity, a job never yields."""
     if is_number(value) and value >= 0:
         return float(value)
     raise invalid_setting(setting, value, "must be a number of seconds of at least 0, or math.inf")

@@ -98,7 +98,7 @@ class Recoverer:
             yield
         if batches and (detached := context.store.get_reservations(worker_id)):
             logger.warning(
-                "Worker %s has lost its lease. Jobs requeued: %s; new dead letters: %s; started jobs that fail "
+                "Worker %s has lost its lease. Jobs requeued: %s; new failed jobs: %s; started jobs that fail "
                 "unless it returns within its strategies_lost_job_grace: %s",
                 name,
                 *RecoveredJobs.add_up(batches),
@@ -106,7 +106,7 @@ class Recoverer:
             )
         elif batches:
             logger.warning(
-                "Worker %s has died. Jobs requeued: %s; new dead letters: %s",
+                "Worker %s has died. Jobs requeued: %s; new failed jobs: %s",
                 name,
                 *RecoveredJobs.add_up(batches),
             )

@@ -11,7 +11,7 @@ from kombu.transport.virtual.base import Message
 
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.broker.models import Reservation, decode_envelope
-from celery_strategies.consumer.outcomes import DeadLettered, Outcome
+from celery_strategies.consumer.outcomes import Aborted, Outcome
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.errors import StrategiesError
 from celery_strategies.execution.checkpointer import JobCheckpointer
@@ -112,7 +112,7 @@ class HeldDelivery(TaskDelivery):
         """Ignore the fetch loop's attempt to end a held job."""
         if self.is_held:
             return
-        if isinstance(outcome, DeadLettered) and self.outcome is None and not self.has_failed:
+        if isinstance(outcome, Aborted) and self.outcome is None and not self.has_failed:
             self.error, self.has_failed = StrategiesError(outcome.reason), True
         super().settle(outcome)
 

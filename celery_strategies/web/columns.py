@@ -5,7 +5,7 @@ from __future__ import annotations
 from operator import attrgetter, methodcaller
 
 from celery_strategies.admin import FailureGroup, JobState, Limit, Worker
-from celery_strategies.admin.snapshot import Latency, Queue, Task, TenantState
+from celery_strategies.admin.snapshot import Queue, Task, TenantState, Wait
 from celery_strategies.admin.tenants import TenantRow
 from celery_strategies.web.tables import Column
 
@@ -22,7 +22,7 @@ DEFINITIONS = {
     "running": "Jobs that a slot has reserved.",
     "failed": "Jobs that are kept after their last attempt has failed, or because no worker could run them.",
     "backlog": "The waiting, throttled and paused jobs.",
-    "latency": "The age of the oldest waiting job, from its publication, ETA or yield. A wait for a limit of a tenant "
+    "wait": "The age of the oldest waiting job, from its publication, ETA or yield. A wait for a limit of a tenant "
     "or task counts only for the tenant. >= marks a lower bound.",
     "throughput": "Attempts that have ended: in the range of the chart, or in a table in the last five minutes.",
     "failure rate": "Failed jobs as a share of those that succeeded or failed, in the same time.",
@@ -41,7 +41,6 @@ DEFINITIONS = {
     "failures": "Jobs that have failed in the range, after their last attempt.",
     "wait p50": "Half of the attempts in the range started within this time, from their publication or their ETA.",
     "wait p95": "95 % of the attempts in the range started within this time.",
-    "wait": "The age of the tenant's oldest job that waits for a slot or a limit.",
     "concurrency": "The largest number of jobs that may run at once.",
     "rate": "How often a job may start.",
     "age": "The time since the job has failed, else started or yielded, else was published.",
@@ -61,16 +60,16 @@ UNITS = {
 }
 
 
-def _get_seconds(latency: Latency | None) -> float | None:
-    """Return a latency's seconds, or None if ``format_latency`` shows it as unknown."""
-    return latency.seconds if latency and latency.is_known else None
+def _get_seconds(wait: Wait | None) -> float | None:
+    """Return a wait's seconds, or None if ``format_wait`` shows it as unknown."""
+    return wait.seconds if wait and wait.is_known else None
 
 
 QUEUE_COLUMNS: list[Column[Queue]] = [
     Column("queue", lambda queue: queue.name, is_text=True),
     *(Column(state.value, attrgetter(f"counts.{state.value}")) for state in JobState),
     Column("consumers", lambda queue: len(queue.consumers)),
-    Column("latency", lambda queue: _get_seconds(queue.latency)),
+    Column("wait", lambda queue: _get_seconds(queue.wait)),
     Column("throughput", lambda queue: queue.activity.throughput),
     Column("failure rate", lambda queue: queue.activity.failure_rate),
 ]
@@ -82,7 +81,7 @@ TENANT_COLUMNS: list[Column[tuple[Queue, TenantState]]] = [
     Column("paused", lambda row: row[1].paused),
     Column("running", lambda row: row[1].running),
     Column("fair share", lambda row: row[0].fair_shares.get(row[1].name, 0)),
-    Column("latency", lambda row: _get_seconds(row[1].latency)),
+    Column("wait", lambda row: _get_seconds(row[1].wait)),
     Column("weight", lambda row: row[1].weight),
     Column("concurrency", lambda row: row[1].limit.concurrency),
 ]

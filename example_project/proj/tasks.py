@@ -47,7 +47,7 @@ def export_data(customer: str, seconds: float = 0.02) -> None:
 
 @app.task(resumable=True, acks_late=True, time_slice=0.5)
 def export_pages(customer: str, pages: int, seconds: float = 0.2) -> None:
-    """Export a customer's data page by page. After each page, the job may give way, move or be cancelled."""
+    """Export a customer's data page by page. After each page, the job may yield, move or be cancelled."""
     for page in checkpointed(range(1, pages + 1)):
         simulate_work(f"{customer[0]}{page}", seconds)
 

@@ -374,9 +374,9 @@ def throttle(fleet, limit, tenants, seconds=20):
 def test_a_wait_for_a_task_limit_counts_for_the_tenant_but_asks_for_no_slot(make_fleet):
     queue = throttle(make_fleet(), TaskLimit("tokens", HOURLY), "acme bolt").queues["jobs"]
     bolt = queue.tenants["bolt"]
-    assert bolt.latency.seconds > 10
-    assert TenantRow("bolt", None, {"jobs": bolt}).wait == bolt.latency
-    assert bolt.slot_wait.seconds == queue.latency.seconds == 0
+    assert bolt.wait.seconds > 10
+    assert TenantRow("bolt", None, {"jobs": bolt}).wait == bolt.wait
+    assert bolt.slot_wait.seconds == queue.wait.seconds == 0
 
 
 @pytest.mark.parametrize(

@@ -54,10 +54,10 @@ def test_an_unconsumed_priority_is_reported(doctor, send, fake_worker, redis):
     assert doctor() == {"priorities": "jobs has 1 job with priority 2, which no worker consumes"}
 
 
-def test_a_fair_share_mismatch_and_dead_letters_are_reported(doctor, send, fake_worker, store, app):
+def test_a_fair_share_mismatch_and_failed_jobs_are_reported(doctor, send, fake_worker, store, app):
     app.conf.strategies_fair_share = True
     send("a")
-    store.dead_letter(fake_worker().fetch().tag, "unknown task")
+    store.fail_job(fake_worker().fetch().tag, "unknown task")
     assert doctor(exit_code=0) == {
         "fair share": "the workers of jobs do not use fair share, but this app enables it",
         "failed jobs": "jobs has 1 failed job, of which no worker could run 1",

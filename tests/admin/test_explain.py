@@ -51,7 +51,7 @@ def test_a_job_is_found_in_every_state(command, publish, store, fake_worker, red
     web1 = fake_worker()
     _, late, broken = (web1.fetch(slot) for slot in range(3))
     store.schedule(late.tag, time.time() + 600)
-    store.dead_letter(broken.tag, "unknown task")
+    store.fail_job(broken.tag, "unknown task")
     output = [command(f"explain {job}").partition("\nid ")[0] for job in jobs]
     assert output[0].startswith("work in jobs has been running on web1 for 0.")
     assert output[1] == "work in jobs is scheduled to run in 10 min\n"

@@ -1,4 +1,4 @@
-"""Latency, throughput, failure rate, run time and starvation, and what is shown when they are unknown."""
+"""Wait, throughput, failure rate, run time and starvation, and what is shown when they are unknown."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def publish_old(app):
     return publish_old
 
 
-def get_minutes(latency):
-    return round(latency.seconds) // MINUTE  # A snapshot's time is truncated to milliseconds.
+def get_minutes(wait):
+    return round(wait.seconds) // MINUTE  # A snapshot's time is truncated to milliseconds.
 
 
 def get_samples(app):
@@ -52,14 +52,14 @@ def stall(redis, queue, minutes):
     )
 
 
-def test_latency_is_the_age_of_the_oldest_job_of_any_priority(get_queue, publish_old):
-    assert get_queue().latency == (0, False)
+def test_wait_is_the_age_of_the_oldest_job_of_any_priority(get_queue, publish_old):
+    assert get_queue().wait == (0, False)
     publish_old(3)
     publish_old(30, priority=9)
-    assert get_minutes(get_queue().latency) == 30
+    assert get_minutes(get_queue().wait) == 30
 
 
-def test_latency_leaves_out_the_jobs_that_could_not_run(
+def test_wait_leaves_out_the_jobs_that_could_not_run(
     app, store, get_queue, publish_old, fake_worker
 ):
     options = QueueOptions(tenant_header="fair_key", tenant_limits={"capped": LimitRule(1)})
@@ -72,18 +72,18 @@ def test_latency_leaves_out_the_jobs_that_could_not_run(
     store.classify("test", QueueSpec("jobs"))
     Client(app).pause(queue="jobs", tenant="paused")
     queue = get_queue()
-    assert (get_minutes(queue.latency), get_minutes(queue.tenants["acme"].latency)) == (10, 10)
-    assert get_minutes(queue.tenants["capped"].latency) == 50
-    assert queue.tenants["capped"].slot_wait == queue.tenants["paused"].latency == (0, False)
+    assert (get_minutes(queue.wait), get_minutes(queue.tenants["acme"].wait)) == (10, 10)
+    assert get_minutes(queue.tenants["capped"].wait) == 50
+    assert queue.tenants["capped"].slot_wait == queue.tenants["paused"].wait == (0, False)
     Client(app).pause(queue="jobs")
-    assert get_queue().latency == get_queue().tenants["capped"].latency == (0, False)
+    assert get_queue().wait == get_queue().tenants["capped"].wait == (0, False)
 
 
 @pytest.mark.parametrize("header", [None, "fair_key"])
 @pytest.mark.parametrize(
     "rule", [LimitRule(1), LimitRule(percent=10), LimitRule(interval_ms=3_600_000)], ids=repr
 )
-def test_latency_includes_the_wait_for_the_limit_of_the_queue(
+def test_wait_includes_the_wait_for_the_limit_of_the_queue(
     app, store, get_queue, publish_old, fake_worker, rule, header
 ):
     store.set_queue_options("jobs", QueueOptions(tenant_header=header, queue_limit=rule))
@@ -92,28 +92,30 @@ def test_latency_includes_the_wait_for_the_limit_of_the_queue(
     assert fake_worker().fetch()
     queue = get_queue()
     assert not queue.limit.get_capacity(time.time())
-    assert get_minutes(queue.latency) == get_samples(app)["latency_seconds", "jobs"] // MINUTE == 40
-    assert not header or get_minutes(queue.tenants["acme"].latency) == 40
+    assert (
+        get_minutes(queue.wait) == get_samples(app)["oldest_wait_seconds", "jobs"] // MINUTE == 40
+    )
+    assert not header or get_minutes(queue.tenants["acme"].wait) == 40
 
 
-def test_the_latency_of_a_scheduled_job_counts_from_its_eta(
+def test_the_wait_of_a_scheduled_job_counts_from_its_eta(
     store, get_queue, publish_old, fake_worker
 ):
     publish_old(60)
     store.schedule(fake_worker().fetch().tag, time.time() - 5 * MINUTE)
-    assert get_minutes(get_queue().latency) == 5
+    assert get_minutes(get_queue().wait) == 5
 
 
-def test_without_timestamps_latency_is_unknown_and_then_a_lower_bound(
+def test_without_timestamps_wait_is_unknown_and_then_a_lower_bound(
     app, store, redis, send, command
 ):
     send("a")
-    assert json.loads(command("status --json"))["queues"]["jobs"]["latency"] is None
-    assert ("latency_seconds", "jobs") not in get_samples(app)
+    assert json.loads(command("status --json"))["queues"]["jobs"]["wait"] is None
+    assert ("oldest_wait_seconds", "jobs") not in get_samples(app)
     store.maintain_queues([QueueSpec("jobs")])
     stall(redis, "jobs", 21)
     assert " >= 21 min " in command("status")
-    assert get_samples(app)["latency_seconds", "jobs"] // MINUTE == 21
+    assert get_samples(app)["oldest_wait_seconds", "jobs"] // MINUTE == 21
 
 
 @pytest.mark.parametrize(
@@ -122,7 +124,7 @@ def test_without_timestamps_latency_is_unknown_and_then_a_lower_bound(
 def test_a_producer_that_uses_the_package_records_the_time(app, send, get_queue, settings):
     app.conf.update(settings)
     send("a")
-    assert get_minutes(get_queue().latency) == 0
+    assert get_minutes(get_queue().wait) == 0
 
 
 def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker, command):

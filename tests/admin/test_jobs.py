@@ -282,7 +282,7 @@ def test_the_jobs_of_a_resumed_task_are_waiting(app, store, publish, find, fake_
     Client(app).resume(task="work")
     queue = collect_snapshot(app, store).get_queue("jobs")
     assert (find(states=["waiting"]), queue.counts.waiting) == ("a", 1)
-    assert round(queue.latency.seconds) >= 100
+    assert round(queue.wait.seconds) >= 100
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from celery_strategies import Client, JobState
 from celery_strategies.admin import JobSelector
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.jobs.search import Search
-from celery_strategies.admin.snapshot import Latency
+from celery_strategies.admin.snapshot import Wait
 from celery_strategies.broker.constants import COUNTED_AT_FIELD
 from celery_strategies.broker.models import RaisedError
 from tests.admin.test_exporter import scrape
@@ -132,26 +132,24 @@ def test_a_job_that_has_yielded_or_is_running_has_not_expired(
 def test_the_age_of_a_job_counts_from_its_yield(app, redis, send, store):
     send("a", task_id="export", sent_at=time.time() - 3600)
     set_checkpoint(redis, "export", 0.5, yielded_ago=2)
-    assert collect_snapshot(app, store).queues["jobs"].latency.seconds == pytest.approx(2, abs=0.01)
+    assert collect_snapshot(app, store).queues["jobs"].wait.seconds == pytest.approx(2, abs=0.01)
     assert not Client(app).list_jobs(JobSelector(older_than=60)).jobs
 
 
-def test_jobs_that_have_yielded_do_not_hide_the_latency_of_those_behind_them(
-    app, redis, send, store
-):
+def test_jobs_that_have_yielded_do_not_hide_the_wait_of_those_behind_them(app, redis, send, store):
     for name in ("first", "second", "old"):
         send("a", task_id=name, sent_at=time.time() - (600 if name == "old" else 3600))
     for name in ("first", "second"):
         set_checkpoint(redis, name, 0.5, yielded_ago=1)
-    latency = collect_snapshot(app, store).queues["jobs"].latency
-    assert latency == Latency(pytest.approx(600, abs=0.01))
+    wait = collect_snapshot(app, store).queues["jobs"].wait
+    assert wait == Wait(pytest.approx(600, abs=0.01))
 
 
-def test_the_latency_behind_very_many_yielded_jobs_is_a_lower_bound(app, redis, send, store):
+def test_the_wait_behind_very_many_yielded_jobs_is_a_lower_bound(app, redis, send, store):
     send("a", task_id="export")
     set_checkpoint(redis, "export", 0.5, yielded_ago=1)
     redis.client.lpush("jobs", *[redis.client.lindex("jobs", 0)] * 100)
-    assert collect_snapshot(app, store).queues["jobs"].latency.is_lower_bound
+    assert collect_snapshot(app, store).queues["jobs"].wait.is_lower_bound
 
 
 @pytest.mark.parametrize("value", [None, "x", {"progress": 0.5}, {"state": 1}])

@@ -53,7 +53,7 @@ def test_a_job_that_has_yielded_keeps_its_progress_and_waits_from_its_yield(
     assert "It yielded its slot 3.0 s ago at 25 %, and resumes" in command("explain export")
     assert "1 yield" in command("tasks")
     queue = collect_snapshot(app, store).queues["jobs"]
-    waits = [queue.latency.seconds, queue.tenants["acme"].slot_wait.seconds]
+    waits = [queue.wait.seconds, queue.tenants["acme"].slot_wait.seconds]
     assert waits == pytest.approx([3, 3], abs=0.05)
     worker.finish(0)
     worker.drain()

@@ -45,7 +45,7 @@ SETTLEMENTS: dict[str, Callable[[Store, DeliveryTag], bool]] = {
     "rejected": lambda store, tag: store.requeue(tag, RequeueReason.REJECTED),
     "crashed": lambda store, tag: store.requeue(tag, RequeueReason.CRASHED),
     "schedule": lambda store, tag: store.schedule(tag, time.time() + 1000),
-    "dead letter": lambda store, tag: store.dead_letter(tag, "a reason"),
+    "failed job": lambda store, tag: store.fail_job(tag, "a reason"),
 }
 
 
@@ -207,8 +207,8 @@ class Fleet:
         for name in names.split():
             self.slots.pop(name).ack()
 
-    def retry_dead_letters(self, queue: str = "jobs") -> int:
-        """Move all dead letters to the back of their queue, and return their number."""
+    def retry_failed_jobs(self, queue: str = "jobs") -> int:
+        """Move all failed jobs to the back of their queue, and return their number."""
         letters = [
             letter for batch in MessageReader(self.store).iter_failed(queue) for letter in batch
         ]

@@ -109,7 +109,7 @@ class Simulation:
         #: Calls that must change nothing if they arrive again.
         self.sent_calls: list[Callable[[], object]] = []
         self.usage = UsageModel(store)
-        #: The dead letters that have not taken the failure path, each with the end of its claim.
+        #: The failed jobs that have not taken the failure path, each with the end of its claim.
         self.unreported: dict[str, int] = {}
         #: The jobs in Kombu's lists after the last fetch, for each queue whose workers have not been woken since.
         self._asleep: dict[str, set[str]] = {}
@@ -530,9 +530,9 @@ class Simulation:
             retry.position = job.position
         self.ack(worker, slot)
 
-    def dead_letter(self, worker: Worker, slot: int) -> None:
+    def fail_job(self, worker: Worker, slot: int) -> None:
         started = worker.deliveries[slot].started_at is not None
-        call = partial(self.store.dead_letter, reason="invalid", started=started)
+        call = partial(self.store.fail_job, reason="invalid", started=started)
         self._fail(self._settle(worker, slot, call))
 
     def _fail(self, job: Job) -> None:
@@ -677,7 +677,7 @@ class Simulation:
         self.workers[self.workers.index(worker)] = replacement
 
     def _end_grace_period(self, worker: Worker, detached: list[Delivery]) -> None:
-        """Let a missing worker record the outcomes of some started jobs in time. The others become dead letters."""
+        """Let a missing worker record the outcomes of some started jobs in time. The others are kept as failed."""
         self.advance_clock(LOST_JOB_GRACE_MS - 1)
         assert not self.store.unregister(worker.id, only_if_stale=True), "the grace was cut short"
         late = [each for each in detached if self.random.random() < 0.5]

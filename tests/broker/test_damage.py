@@ -50,7 +50,7 @@ def test_a_foreign_value_under_our_prefix_is_moved_aside(fleet: Fleet, name):
     assert [first.start(crm), second.start(crm)] == ["a1", None]
     first.schedule(-1)
     assert first.start(crm) == "a2"
-    fleet.store.dead_letter(first.pop_tag(), "a reason")
+    fleet.store.fail_job(first.pop_tag(), "a reason")
     fleet.store.promote_scheduled(["jobs"])
     assert fleet.drain() == "a1 a3 a4"
     assert f"strategies:{name} had the wrong type" in heartbeat(fleet)
@@ -76,10 +76,10 @@ def move_jobs_around(fleet: Fleet) -> Iterator[None]:
     if slot.start(crm):
         slot.requeue(RequeueReason.CRASHED)
     if slot.start(crm):
-        fleet.store.dead_letter(slot.pop_tag(), "a reason")
+        fleet.store.fail_job(slot.pop_tag(), "a reason")
     yield
     fleet.store.claim_failure(["jobs"], 1000)
-    fleet.retry_dead_letters()
+    fleet.retry_failed_jobs()
     fleet.store.promote_scheduled(["jobs"])
     fleet.store.maintain_queues([QueueSpec("jobs")])
 
@@ -105,7 +105,7 @@ def test_no_key_of_the_wrong_type_loses_or_repeats_a_job(fleet: Fleet, clock, na
         heartbeat(fleet)
         fleet.store.reconcile_running()
         repair_store(fleet.store, dry_run=False)
-        fleet.retry_dead_letters()
+        fleet.retry_failed_jobs()
         fleet.store.promote_scheduled(["jobs"])
         assert sorted(fleet.drain().split()) == ["a1", "a2", "a3", "b1", "b2", "latest"]
 
@@ -133,14 +133,14 @@ def test_a_foreign_key_in_the_place_of_a_queue_stops_no_other(fleet: Fleet, stra
     assert fleet.client.get("jobs") == "foreign"
 
 
-def test_a_dead_letter_that_is_retried_beside_a_foreign_key_wakes_the_workers(fleet: Fleet):
+def test_a_failed_job_that_is_retried_beside_a_foreign_key_wakes_the_workers(fleet: Fleet):
     heartbeat(fleet)
     fleet.publish("a*1")
     assert fleet.fetch() == "a1"
-    fleet.store.dead_letter(fleet.slots["a1"].pop_tag(), "a reason")
+    fleet.store.fail_job(fleet.slots["a1"].pop_tag(), "a reason")
     fleet.client.set("jobs", "foreign")
     fleet.client.delete("strategies:{jobs}:marker")
-    assert fleet.retry_dead_letters() == 1
+    assert fleet.retry_failed_jobs() == 1
     assert "job" in fleet.client.zrange("strategies:{jobs}:marker", 0, -1)
     assert fleet.drain() == "a1"
 

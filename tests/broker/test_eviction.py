@@ -38,11 +38,11 @@ def test_jobs_and_their_concurrency_limits_stay(fleet: Fleet, evict):
     fleet.publish("a*5")
     fleet.fetch(2)
     fleet.slots["a1"].schedule(-1)
-    fleet.store.dead_letter(fleet.slots["a2"].pop_tag(), "a reason")
+    fleet.store.fail_job(fleet.slots["a2"].pop_tag(), "a reason")
     assert [slot.start(crm), fleet.slot().start(crm)] == ["a3", None]
     evict()
     fleet.store.promote_scheduled(["jobs"])
-    fleet.retry_dead_letters()
+    fleet.retry_failed_jobs()
     assert fleet.slot().start(crm) is None
     assert sorted(iter(lambda: slot.start(crm), None)) == ["a1", "a2", "a4", "a5"]
 

@@ -67,7 +67,7 @@ def test_the_bytes_are_capped_and_freed_by_a_retry(fleet: Fleet):
     assert get_kept(fleet) == ("a2 a3", 1)
     fail(fleet, "b*1", "x" * 10_000)
     assert get_kept(fleet) == ("a2 a3", 2)
-    assert fleet.retry_dead_letters() == 2
+    assert fleet.retry_failed_jobs() == 2
     fail(fleet, "", "x" * 1000)
     assert get_kept(fleet) == ("a2 a3", 2)
 
@@ -92,7 +92,7 @@ def test_only_a_job_that_has_run_and_was_reported_is_dropped(fleet: Fleet, start
     fleet.store.set_retention(Retention(max_jobs=0), [])
     fleet.publish("a*1")
     fleet.fetch()
-    fleet.store.dead_letter(
+    fleet.store.fail_job(
         fleet.slots["a1"].pop_tag(), "a reason", FailureCause.ERROR, started=started
     )
     fail(fleet, "b*3")
@@ -136,11 +136,11 @@ def test_failed_jobs_make_room_for_a_backlog(small_fleet: Fleet):
 
 
 def give_up(fleet: Fleet, size: int, started: bool = False) -> None:
-    """Make a new job a dead letter that has yet to take the failure path."""
+    """Make a new job a failed job that has yet to take the failure path."""
     fleet.publish("a*1")
     slot = fleet.slot()
     slot.fetch()
-    assert fleet.store.dead_letter(slot.pop_tag(), "x" * size, started=started)
+    assert fleet.store.fail_job(slot.pop_tag(), "x" * size, started=started)
 
 
 @pytest.mark.parametrize("started", [False, True])
@@ -156,7 +156,7 @@ def test_no_letter_is_dropped_before_a_slot_has_got_it_for_the_failure_path(
 
 
 @pytest.mark.parametrize("started", [False, True], ids=["never started", "not recorded"])
-def test_other_dead_letters_have_a_budget_of_their_own(small_fleet: Fleet, started):
+def test_other_failed_jobs_have_a_budget_of_their_own(small_fleet: Fleet, started):
     fail(small_fleet, "b*1")
 
     def add_letter(size):
@@ -173,7 +173,7 @@ def test_other_dead_letters_have_a_budget_of_their_own(small_fleet: Fleet, start
     add_letter(700_000)
     assert get_kept(small_fleet) in [(f"b1 {latest}", 11), (latest, 12)]
     [problem] = small_fleet.client.zrange("strategies:problems", 0, -1)
-    assert "dead letters of queue jobs" in problem
+    assert "failed jobs of queue jobs" in problem
 
 
 def test_an_operator_can_raise_that_budget_until_redis_is_nearly_full(small_fleet: Fleet):
@@ -201,7 +201,7 @@ def test_the_broadcast_copies_of_a_departed_worker_stay_within_the_retention(
     fleet.publish("a*1", queue)
     fleet.fetch(queues=queue)
     cause = FailureCause.REPORTED if is_reported else FailureCause.WORKER_LOST
-    fleet.store.dead_letter(fleet.slots["a1"].pop_tag(), "a reason", cause, started=True)
+    fleet.store.fail_job(fleet.slots["a1"].pop_tag(), "a reason", cause, started=True)
     fleet.store.unregister("worker")
     assert get_kept(fleet, queue) == ("a1", 0)
     set_clock(31 * 24 * 60)

@@ -95,7 +95,7 @@ def test_a_crash_count_ends_with_its_job(fleet: Fleet, end):
 
 
 def fail(slot: Slot) -> None:
-    assert slot.store.dead_letter(slot.pop_tag(), "a reason", FailureCause.REPORTED, started=True)
+    assert slot.store.fail_job(slot.pop_tag(), "a reason", FailureCause.REPORTED, started=True)
 
 
 def debounce(fleet: Fleet, token: str, kind: str = "call") -> None:
@@ -137,7 +137,7 @@ def test_a_failed_debounced_job_is_remembered_as_long_as_it_is_kept(fleet: Fleet
     debounce(fleet, "b1")
     start(slot, 2)
     slot.ack()
-    fleet.retry_dead_letters()
+    fleet.retry_failed_jobs()
     assert start(slot, 1) == "b1"
     fail(slot)
     fleet.store.set_retention(Retention(max_jobs=0), ["jobs"])

@@ -171,7 +171,7 @@ class RandomRun(LongJobSimulation):
             self.change_options: 2,
             self.report_failure: 2,
             self.report_usage: 4,
-            self.retry_dead_letter: 1,
+            self.retry_failed_job: 1,
             self.lose_running_counts: 2,
             self.set_weight: 1,
             self.classify: 1,
@@ -249,7 +249,7 @@ class RandomRun(LongJobSimulation):
         if not delivery or (delivery.started_at and self.chance(0.5)):
             self.fetch(worker, slot)
         elif self.chance(0.04):
-            self.dead_letter(worker, slot)
+            self.fail_job(worker, slot)
         elif not delivery.started_at and self.chance(0.08):
             self.requeue(worker, slot, RequeueReason.NOT_STARTED)
         elif not delivery.started_at:
@@ -374,7 +374,7 @@ class RandomRun(LongJobSimulation):
         self.reconcile()
 
     def report_failure(self) -> None:
-        """Claim a dead letter. Sometimes the slot dies before it has confirmed the report."""
+        """Claim a failed job. Sometimes the slot dies before it has confirmed the report."""
         claimable = [name for name, end in self.unreported.items() if end <= self.model.now]
         failure = self.store.claim_failure(self.model.options, 1000)
         assert bool(failure) == bool(claimable), f"claimed {failure} of {claimable}"
@@ -399,11 +399,11 @@ class RandomRun(LongJobSimulation):
             list(fold_reports(self.store, queue))
             self.usage.check(queue)
 
-    def retry_dead_letter(self) -> None:
+    def retry_failed_job(self) -> None:
         queue = self.draw_queue()
         for letter in next(MessageReader(self.store).iter_failed(queue), [])[:1]:
             job, counts = self.model.jobs[get_name(letter.raw)], list[int]()
-            self.log("retry dead letter", job)
+            self.log("retry failed job", job)
             for _ in range(2):
                 edit = Edit(letter, letter.raw, queue, letter.priority)
                 QueueEditor(self.store, queue, counts.append).apply([edit])
@@ -585,7 +585,7 @@ class RandomRun(LongJobSimulation):
         for _ in range(STEPS):
             self.wait(HOUR_MS)
             while any(job.stops_sequence for job in self.model.jobs.values()):
-                self.retry_dead_letter()
+                self.retry_failed_job()
             self.check()
             while self.fetch(self.workers[0], 0):
                 self.start(self.workers[0], 0)

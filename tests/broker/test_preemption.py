@@ -47,4 +47,4 @@ def test_a_job_that_saves_a_new_state_before_each_crash_is_still_poison(fleet: F
         fleet.store.checkpoint(slot.held.tag, 1, "a1", message)
         slot.requeue(RequeueReason.CRASHED, max_deliveries=3)
     assert slot.fetch() is None
-    assert fleet.retry_dead_letters() == 1
+    assert fleet.retry_failed_jobs() == 1

@@ -147,7 +147,7 @@ REMAINING = {
     "not started": "a1 b1",
     "rejected": "b1 a1",
     "crashed": "a1 b1",
-    "dead letter": "b1",
+    "failed job": "b1",
 }
 
 
@@ -164,7 +164,7 @@ def test_a_settlement_takes_effect_once(fleet: Fleet, settlement: str, tenants: 
     assert SETTLEMENTS[settlement](fleet.store, tag)
     assert not SETTLEMENTS[settlement](fleet.store, tag)
     assert fleet.drain() == REMAINING[settlement]
-    assert fleet.client.xlen("strategies:{jobs}:dead") == (settlement == "dead letter")
+    assert fleet.client.xlen("strategies:{jobs}:dead") == (settlement == "failed job")
 
 
 def test_a_scheduled_message_is_promoted_when_it_is_due(fleet: Fleet, clock) -> None:
@@ -181,7 +181,7 @@ def test_a_scheduled_message_is_promoted_when_it_is_due(fleet: Fleet, clock) -> 
     assert fleet.drain() == "urgent1 a1 same1"
 
 
-def test_a_message_that_kills_its_processes_becomes_a_dead_letter_and_can_be_tried_again(
+def test_a_message_that_kills_its_processes_becomes_a_failed_job_and_can_be_tried_again(
     fleet: Fleet,
 ) -> None:
     fleet.publish("a*1")
@@ -192,7 +192,7 @@ def test_a_message_that_kills_its_processes_becomes_a_dead_letter_and_can_be_tri
     assert fleet.fetch() == "."
     [(_, fields)] = fleet.client.xrange("strategies:{jobs}:dead")
     assert (fields["reason"], fields["priority"]) == ("2 processes died while they ran it", "0")
-    assert fleet.retry_dead_letters() == 1
+    assert fleet.retry_failed_jobs() == 1
     assert not fleet.client.xlen("strategies:{jobs}:dead")
     slot = fleet.slot()
     assert slot.fetch() == "a1"

@@ -217,7 +217,7 @@ def test_failures_of_many_tenants_are_summed_beyond_fifty_names(ledger, fleet):
         fleet.publish(f"{tenant}*1")
         slot = fleet.slot()
         slot.fetch()
-        fleet.store.dead_letter(slot.pop_tag(), "a reason")
+        fleet.store.fail_job(slot.pop_tag(), "a reason")
     assert fleet.client.hlen("strategies:{jobs}:usage_failures") == MAX_USAGE_NAMES + 1
     before = ledger.read().counters
     assert (before.total.failures, before.tenants["aa"].failures) == (65, 2)

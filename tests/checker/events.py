@@ -36,8 +36,8 @@ EventKind: TypeAlias = Literal[
     # the interruption as "yield", "cancelled" or "taken over".
     # The runner records "cancel" when it has seen the revoke in Redis.
     "step", "verdict", "unanswered", "yield", "cancelled", "taken over", "cancel",
-    # Read from Redis at the end. A job is "failed" if it was kept with an exception, and else a "dead_letter".
-    "result", "failed", "dead_letter", "leftover", "usage", "memory",
+    # Read from Redis at the end. A job is "failed" if it was kept with an exception, and else "aborted".
+    "result", "failed", "aborted", "leftover", "usage", "memory",
 ]  # fmt: skip
 #: ``overrun`` exceeds its time limit, ``terminate`` is terminated while it runs, ``poison`` kills its process,
 #: ``backoff`` raises ``Backoff`` once, ``spawn`` publishes other jobs while it runs, and ``cancel`` is revoked after

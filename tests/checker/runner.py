@@ -165,7 +165,7 @@ def _record_final_state(workload: Workload) -> None:
     for job in Client(cluster.app).list_jobs(JobSelector(states=["failed"]), limit=None).jobs:
         letter = job.stored
         assert isinstance(letter, FailedMessage)
-        kind: EventKind = "failed" if letter.error else "dead_letter"
+        kind: EventKind = "failed" if letter.error else "aborted"
         journal.record(kind, job.since or 0, job=job.id, text=letter.error or letter.reason)
     for queue in _take_snapshot(cluster).queues.values():
         for tenant, usage in (queue.usage_counters.tenants or {None: Usage()}).items():

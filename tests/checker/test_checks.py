@@ -56,8 +56,8 @@ class Builder:
             self.add(end, "log", worker="w2", text="WARNING Worker w1@checker has died.")
         return self
 
-    def dead_letter(self, job, time, reason):
-        return self.add(time, "dead_letter", job, text=reason).add(time, "errback", job)
+    def fail_job(self, job, time, reason):
+        return self.add(time, "aborted", job, text=reason).add(time, "errback", job)
 
     def check(self):
         return {each.rule for each in find_violations(History(self.config, self.events))}
@@ -92,9 +92,9 @@ def test_a_stock_worker_may_lose_a_job_only_if_redis_fails():
     assert not history.add(0, "fault", end=1, text="redis_restart").check()
 
 
-def test_a_chord_ends_even_if_a_member_is_a_dead_letter():
+def test_a_chord_ends_even_if_a_member_is_a_failed_job():
     history = Builder().publish("a", result="FAILURE WorkerLostError", acks="early")
-    history.run("a", 0).kill(1, "main").dead_letter("a", 1.1, "worker lost: w1@checker exited")
+    history.run("a", 0).kill(1, "main").fail_job("a", 1.1, "worker lost: w1@checker exited")
     assert not history.check()
     assert history.publish("body", result="PENDING", members=("a",)).check() == {"G1 chord"}
 
@@ -253,7 +253,7 @@ def test_only_a_repeated_sole_suspect_is_poison(deaths, has_company):
         history.run("a", 0, pid=2).kill(0.1, "child", pid=2)
     if has_company:
         history.publish("b").run("b", 0).run("b", 1.5, 2, "w2")
-    history.run("a", 0.5).kill(1, "main").dead_letter("a", 1.1, "2 processes died")
+    history.run("a", 0.5).kill(1, "main").fail_job("a", 1.1, "2 processes died")
     expect(history, "G7 blame", unless=deaths == 2 and not has_company)
 
 
@@ -261,14 +261,14 @@ def test_a_poison_job_does_not_run_forever():
     history = Builder().publish("a", result="FAILURE WorkerLostError", behavior="poison")
     for pid in range(4):
         history.run("a", pid, pid=pid).kill(pid + 0.1, "child", pid=pid)
-    assert history.dead_letter("a", 4, "4 processes died").check() == {"G7 poison"}
+    assert history.fail_job("a", 4, "4 processes died").check() == {"G7 poison"}
 
 
 @pytest.mark.parametrize(("task", "time"), [("missing", 1), ("missing", 3), ("new", 3)])
 def test_an_unknown_task_fails_only_after_its_grace_period(task, time):
     history = Builder().publish("a", result="FAILURE NotRegistered", task=task)
     expect(
-        history.dead_letter("a", time, "unknown task"),
+        history.fail_job("a", time, "unknown task"),
         "G7 blame",
         unless=(task, time) == ("missing", 3),
     )
@@ -279,13 +279,13 @@ def test_only_a_job_that_may_have_been_acked_is_lost_with_its_worker(fields):
     history = Builder().publish(
         "a", result="FAILURE WorkerLostError", **{"acks": "early", **fields}
     )
-    history.kill(1, "container").dead_letter("a", 4, "worker lost: w1@checker exited")
+    history.kill(1, "container").fail_job("a", 4, "worker lost: w1@checker exited")
     expect(history, "G7 blame", unless=not fields)
 
 
-def test_a_refused_retry_must_not_become_a_dead_letter():
+def test_a_refused_retry_must_not_become_a_failed_job():
     history = Builder().publish("a", result="FAILURE Reject", retries=1).run("a", 0, 1)
-    history.dead_letter("a", 1.1, "rejected: OperationalError")
+    history.fail_job("a", 1.1, "rejected: OperationalError")
     assert history.add(0.5, "fault", end=1.5, text="redis_full").check() == {"G7 blame"}
 
 
@@ -416,7 +416,7 @@ def test_a_job_that_ended_at_its_time_limit_does_not_prove_that_no_slot_was_free
     history = Builder().publish("slow", result="FAILURE TimeLimitExceeded", behavior="overrun")
     history.run("slow", 0).publish("busy").run("busy", 0.2)
     history.publish("a", 0.9, result="FAILURE WorkerLostError", acks="early").kill(1, "main")
-    assert "G7 blame" not in history.dead_letter("a", 1.1, "worker lost: w1@checker exited").check()
+    assert "G7 blame" not in history.fail_job("a", 1.1, "worker lost: w1@checker exited").check()
 
 
 @pytest.mark.parametrize("percent", [50, 75])
@@ -435,7 +435,7 @@ def test_a_pause_in_all_queues_holds_back_only_its_tenant(tenant):
 
 
 @pytest.mark.parametrize("grace", [0, 2, 12])
-@pytest.mark.parametrize("kind", ["errback", "dead_letter"])
+@pytest.mark.parametrize("kind", ["errback", "aborted"])
 def test_a_job_has_two_outcomes_only_after_the_grace_period(grace, kind):
     history = Builder(lost_job_grace=grace).publish("a", acks="early").run("a", 0, 9).cut(1, 7)
     history.add(4.2, "log", worker="w2", text="WARNING Worker w1@checker has died.")
@@ -516,7 +516,7 @@ def test_memory_returns_to_its_base(size):
 def test_a_forged_message_is_kept_and_causes_nothing():
     history = Builder().add(0, "forge", "f")
     assert history.check() == {"forgery"}
-    assert not history.add(1, "dead_letter", "f", text="invalid").check()
+    assert not history.add(1, "aborted", "f", text="invalid").check()
     assert history.add(1, "forbidden", "f", text="ran a task").check() == {"forgery"}
 
 

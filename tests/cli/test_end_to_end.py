@@ -71,9 +71,9 @@ def test_jobs_that_crashed_their_process_can_be_retried(command, send, start_wor
     send("a", task="die")
     wait_until(
         lambda: "1 processes died" in command("jobs list --state failed --queue jobs"),
-        "a dead letter",
+        "a failed job",
     )
-    assert "A job of queue jobs became a dead letter: 1 processes died" in worker.log()
+    assert "A job of queue jobs was kept as failed: 1 processes died" in worker.log()
     assert command("jobs retry --force") == "1 job retried\n"
     assert log.wait(2) == ["a", "a"]
 

@@ -24,7 +24,7 @@ def test_each_job_is_counted_in_its_state(status, send, store, fake_worker):
     limited, scheduled, dead, _ = (web1.fetch(slot) for slot in range(4))
     assert not web1.acquire(limited, TaskLimit("crm", LimitRule(0)))
     store.schedule(scheduled.tag, time.time() + 60)
-    store.dead_letter(dead.tag, "unknown task")
+    store.fail_job(dead.tag, "unknown task")
     send("g", tenant="acme")  # Not yet classified.
 
     expected = {"waiting": 3, "throttled": 1, "scheduled": 1, "running": 1, "failed": 1}

@@ -31,7 +31,7 @@ def test_tenants_are_sorted_by_backlog_and_show_their_overrides(command, send, s
         "throttled",
         "paused",
         "running",
-        "latency",
+        "wait",
         "weight",
         "limit",
     ]

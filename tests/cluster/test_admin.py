@@ -367,7 +367,7 @@ def test_doctor_counts_what_a_changed_mapping_has_left_behind(
     old = store("a")
     register(old, "worker")
     old.schedule(old.fetch("worker", 0, [QueueSpec("jobs")]).tag, 2e9)
-    old.dead_letter(old.fetch("worker", 0, [QueueSpec("jobs")]).tag, "a reason")
+    old.fail_job(old.fetch("worker", 0, [QueueSpec("jobs")]).tag, "a reason")
     old.fetch("worker", 0, [QueueSpec("jobs")])
 
     map_queues(**mapping)
@@ -397,7 +397,7 @@ def test_a_worker_drains_a_former_partition_and_doctor_says_when_it_can_stop(
     old = store("a")
     register(old, "worker")
     old.fetch("worker", 0, [QueueSpec("jobs")])
-    old.dead_letter(old.fetch("worker", 1, [QueueSpec("jobs")]).tag, "a reason")
+    old.fail_job(old.fetch("worker", 1, [QueueSpec("jobs")]).tag, "a reason")
     old.heartbeat("worker", WorkerInfo("worker", queues=("jobs",), slots=2, stale_after=0))
     send("scheduled", countdown=3600)
     tasks["limited"].delay("limited")

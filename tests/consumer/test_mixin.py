@@ -165,12 +165,12 @@ def test_message_of_a_killed_consumer_is_redelivered(redis, publish, start_progr
     assert log.wait(2) == ["a:1", "a:1"]
 
 
-def test_unprocessable_messages_become_dead_letters(redis, publish, run_program, log):
+def test_unprocessable_messages_become_failed_jobs(redis, publish, run_program, log):
     publish("a", "1", "fail")
     publish("a", "2", serializer="pickle")  # Kombu rejects pickle by default.
     publish("a", "3")
     run_program(max_deliveries=2)
-    assert redis.client.xlen("strategies:{a}:dead") == 2, "two dead letters"
+    assert redis.client.xlen("strategies:{a}:dead") == 2, "two failed jobs"
     # A message whose callback raised goes to the back of the queue.
     assert log.read() == ["a:1", "a:3", "a:1"]
 
@@ -203,7 +203,7 @@ def test_a_message_stays_acknowledged_if_its_callback_then_raises(redis, publish
     assert log.read() == ["a:1", "a:2"]
 
 
-def test_a_message_that_is_not_kombus_becomes_a_dead_letter(redis, publish, run_program, log):
+def test_a_message_that_is_not_kombus_becomes_a_failed_job(redis, publish, run_program, log):
     redis.client.lpush("a", json.dumps({"properties": {}}))
     publish("a", "1")
     run_program()
@@ -251,10 +251,10 @@ def test_settling_a_message_after_its_callback_does_not_affect_the_next_one(redi
     assert redis.client.llen("a") == 2
 
 
-def test_a_dead_letter_is_kept_after_it_has_been_reported(redis, publish, start_program):
+def test_a_failed_job_is_kept_after_it_has_been_reported(redis, publish, start_program):
     publish("a", "1", serializer="pickle")
     start_program()
-    wait_until(lambda: redis.client.xlen("strategies:{a}:dead"), "a dead letter")
+    wait_until(lambda: redis.client.xlen("strategies:{a}:dead"), "a failed job")
     wait_until(lambda: not redis.client.exists("strategies:{a}:unreported"), "it is reported")
     assert redis.client.xlen("strategies:{a}:dead") == 1
 

@@ -22,7 +22,7 @@ tests:
       - { eval_time: 50m, alertname: CeleryTooFewSlots }
       - { eval_time: 50m, alertname: CeleryNoMetrics }
 
-  - name: Too few slots, a stuck job and dead letters
+  - name: Too few slots, a stuck job and failed jobs
     interval: 1m
     input_series:
       - { series: 'celery_strategies_slots', values: 4x60 }
@@ -47,16 +47,16 @@ tests:
           - exp_labels: { queue: mail }
             exp_annotations: { summary: A job of mail has been running for 5h 0m 0s. }
       - eval_time: 2m
-        alertname: CeleryDeadLetters
+        alertname: CeleryAbortedJobs
         exp_alerts:
           - exp_labels: { queue: mail }
             exp_annotations: { summary: No worker can run 2 jobs of mail. }
 
-  - name: Latency, starvation and failures
+  - name: Wait, starvation and failures
     interval: 1m
     input_series:
-      - { series: 'celery_strategies_latency_seconds{queue="mail"}', values: 1260x60 }
-      - { series: 'celery_strategies_latency_seconds{queue="fast"}', values: 5x60 }
+      - { series: 'celery_strategies_oldest_wait_seconds{queue="mail"}', values: 1260x60 }
+      - { series: 'celery_strategies_oldest_wait_seconds{queue="fast"}', values: 5x60 }
       - { series: 'celery_strategies_starving{queue="mail"}', values: 1x60 }
       - { series: 'celery_strategies_starving{queue="fast"}', values: 0x60 }
       - { series: 'celery_strategies_failed_dropped_total{queue="mail"}', values: 0+10x60 }
@@ -71,7 +71,7 @@ tests:
       - { series: 'celery_strategies_attempts_total{task="hook", outcome="succeeded"}', values: 7x60 }
     alert_rule_test:
       - eval_time: 3m
-        alertname: CeleryHighLatency
+        alertname: CeleryLongWait
         exp_alerts:
           - exp_labels: { queue: mail }
             exp_annotations: { summary: A job of mail has been waiting for 21m 0s. }

@@ -10,7 +10,7 @@ import pytest
 from celery import chord
 from celery.exceptions import NotRegistered, WorkerLostError
 
-from tests.faults.test_kills import get_dead_letter_reasons
+from tests.faults.test_kills import get_failure_reasons
 from tests.support.waiting import wait_until
 from tests.support.worker import STARTUP_TIMEOUT
 
@@ -54,7 +54,7 @@ def test_scheduled_jobs_survive_container_kills_while_they_are_set_aside(redis, 
         ("gevent", signal.SIGQUIT),
     ],
 )
-def test_a_started_acked_job_of_a_dead_worker_fails_as_a_dead_letter(
+def test_a_started_acked_job_of_a_dead_worker_fails_as_a_failed_job(
     redis, app, start, log, pool, signum
 ):
     worker = start(pool=pool, strategies_stale_after=3, strategies_lost_job_grace=1)
@@ -67,7 +67,7 @@ def test_a_started_acked_job_of_a_dead_worker_fails_as_a_dead_letter(
     start(pool=pool)
     assert log.wait(2)[1:] == ["errback WorkerLostError"]
     assert isinstance(result.result, WorkerLostError)
-    assert [reason[:11] for reason in get_dead_letter_reasons(redis)] == ["worker lost"]
+    assert [reason[:11] for reason in get_failure_reasons(redis)] == ["worker lost"]
 
 
 def test_a_poison_job_fails_its_chord_and_runs_the_errback(app, start, log):
@@ -98,7 +98,7 @@ def test_a_job_whose_retry_a_full_redis_refuses_waits_for_room(
     worker.wait_for_line("Redis is full")
     broker.client.config_set("maxmemory", 0)
     assert log.wait(1) == ["retried"]
-    assert get_dead_letter_reasons(broker) == []
+    assert get_failure_reasons(broker) == []
 
 
 def test_a_retry_survives_a_reconnect_while_its_queue_is_declared(
@@ -120,10 +120,10 @@ def test_a_failure_is_reported_once_the_result_backend_is_back(redis, app, start
     backend.client.execute_command("ACL SETUSER default -@write")
     worker = start(result_backend=backend.url, strategies_stale_after=2)
     job = app.send_task("add", (1, 2))
-    worker.wait_for_line("Cannot report the failure of dead letter")
+    worker.wait_for_line("Cannot report the failed job")
     backend.client.execute_command("ACL SETUSER default +@write")
     assert "FAILURE" in wait_until(lambda: backend.client.get(f"celery-task-meta-{job.id}"))
-    assert "cannot record the outcome" in get_dead_letter_reasons(redis)[0]
+    assert "cannot record the outcome" in get_failure_reasons(redis)[0]
 
 
 @pytest.mark.parametrize("acks_late", [False, True])
@@ -135,7 +135,7 @@ def test_a_job_whose_retry_is_published_does_not_fail_with_the_result_backend(
     log.wait(2)
     send("next")
     assert log.wait(3) == ["attempt 0", "attempt 1", "next"]
-    assert not get_dead_letter_reasons(redis)
+    assert not get_failure_reasons(redis)
 
 
 @pytest.mark.parametrize("acks_late", [False, True])
@@ -149,7 +149,7 @@ def test_a_terminated_job_keeps_its_slot_until_its_outcome_is_stored(
     send("next")
     app.control.revoke(job.id, terminate=True)
     assert log.wait(3) == ["started", "stored", "next"]
-    assert not get_dead_letter_reasons(redis)
+    assert not get_failure_reasons(redis)
 
 
 def test_a_terminated_job_whose_outcome_cannot_be_stored_is_kept(redis, app, start, log):
@@ -158,7 +158,7 @@ def test_a_terminated_job_whose_outcome_cannot_be_stored_is_kept(redis, app, sta
     job = app.send_task("hang_with_failing_revoke")
     log.wait(1)
     app.control.revoke(job.id, terminate=True)
-    reasons = wait_until(lambda: get_dead_letter_reasons(redis), "the job is a dead letter")
+    reasons = wait_until(lambda: get_failure_reasons(redis), "the job is a failed job")
     assert reasons == ["cannot record the outcome: terminated"]
 
 
@@ -340,7 +340,7 @@ def test_only_the_job_that_dies_as_the_sole_suspect_is_poison(redis, app, start,
         for name in ("a", "poison", "b")
     }
     for _ in range(2):
-        assert not get_dead_letter_reasons(redis)
+        assert not get_failure_reasons(redis)
         start(pool="threads", slots=3, wait=False).wait()
     start(pool="threads", slots=3)
     wait_until(lambda: {"a done", "b done"} <= set(log.read()), "the innocent jobs finish")
@@ -355,7 +355,7 @@ def test_an_unknown_task_waits_for_a_worker_that_knows_it(redis, app, start_work
     old.end()
     start()
     log.wait(1)
-    assert not get_dead_letter_reasons(redis)
+    assert not get_failure_reasons(redis)
 
 
 def test_an_unknown_task_fails_after_the_grace_period_unless_a_busy_worker_knows_it(
@@ -369,7 +369,7 @@ def test_an_unknown_task_fails_after_the_grace_period_unless_a_busy_worker_knows
     unknown = app.send_task("typo", countdown=3)
     with pytest.raises(NotRegistered):
         unknown.get(timeout=20)
-    assert get_dead_letter_reasons(redis) == ["unknown task 'typo'"]
+    assert get_failure_reasons(redis) == ["unknown task 'typo'"]
     assert known.state == "PENDING"
 
 

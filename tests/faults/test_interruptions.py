@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from celery import Celery
 
-from tests.faults.test_kills import get_dead_letter_reasons
+from tests.faults.test_kills import get_failure_reasons
 from tests.support.waiting import wait_until
 
 
@@ -61,7 +61,7 @@ def test_a_lost_job_that_had_succeeded_does_not_fail_after_a_backend_outage(
     Celery(backend=backend.url, set_as_current=False).backend.mark_as_done(job.id, None)
     backend.client.execute_command("ACL", "SETUSER", "default", "-get")
     worker = start(result_backend=backend.url, strategies_stale_after=2)
-    worker.wait_for_line("Cannot report the failure of dead letter")
+    worker.wait_for_line("Cannot report the failed job")
     backend.client.execute_command("ACL", "SETUSER", "default", "+get")
-    wait_until(lambda: log.read()[1:] or not get_dead_letter_reasons(redis), "the next attempt")
+    wait_until(lambda: log.read()[1:] or not get_failure_reasons(redis), "the next attempt")
     assert log.read()[1:] == []

@@ -17,7 +17,7 @@ PROJECT = "tests.faults.project"
 ALL_EARLY = {"task_annotations": {"*": {"acks_late": False}}}
 
 
-def get_dead_letter_reasons(redis):
+def get_failure_reasons(redis):
     return [letter["reason"] for _, letter in redis.client.xrange("strategies:{jobs}:dead")]
 
 
@@ -43,7 +43,7 @@ def test_a_late_acknowledged_job_whose_child_is_killed_runs_again(redis, start_w
     send("b", task="late")
     assert log.wait(4) == ["a", "a", "b", "b done"]
     wait_until_done(redis)
-    assert not get_dead_letter_reasons(redis)
+    assert not get_failure_reasons(redis)
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
@@ -62,22 +62,22 @@ def test_job_killed_before_its_start_is_requeued_at_the_head(
     wait_until_done(redis)
 
 
-def test_a_message_that_kills_its_processes_becomes_a_dead_letter_and_can_be_retried(
+def test_a_message_that_kills_its_processes_becomes_a_failed_job_and_can_be_retried(
     redis, app, start_worker, send, log
 ):
     start_worker(strategies_max_deliveries=2)
     send("poison", "jobs", "die", 2)
     send("good")
-    wait_until(lambda: get_dead_letter_reasons(redis), "the job is a dead letter")
-    assert get_dead_letter_reasons(redis) == ["2 processes died while they ran it"]
+    wait_until(lambda: get_failure_reasons(redis), "the job is a failed job")
+    assert get_failure_reasons(redis) == ["2 processes died while they ran it"]
     assert log.wait(3) == ["poison", "poison", "good"]
     assert Client(app).retry(JobSelector(queue="jobs")).changed == 1
     assert log.wait(4)[3:] == ["poison"]
     wait_until_done(redis)
-    assert not get_dead_letter_reasons(redis)
+    assert not get_failure_reasons(redis)
 
 
-def test_malformed_messages_become_dead_letters_without_killing_a_slot(
+def test_malformed_messages_become_failed_jobs_without_killing_a_slot(
     redis, app, start_worker, send, log
 ):
     send("a")
@@ -89,7 +89,7 @@ def test_malformed_messages_become_dead_letters_without_killing_a_slot(
     assert "Process Slot" not in worker.log()
     selector = JobSelector(reason="not a Kombu message")
     assert len(Client(app).list_jobs(selector).jobs) == 5
-    assert len(get_dead_letter_reasons(redis)) == 5
+    assert len(get_failure_reasons(redis)) == 5
 
 
 # The main process
@@ -119,20 +119,18 @@ def test_kills_during_shutdown_do_not_count_towards_max_deliveries(redis, start_
         worker.process.kill()
         worker.wait()
     assert redis.client.llen("jobs") == 1
-    assert not get_dead_letter_reasons(redis)
+    assert not get_failure_reasons(redis)
 
 
-def test_a_job_during_which_main_processes_die_becomes_a_dead_letter(
-    redis, start_worker, send, log
-):
+def test_a_job_during_which_main_processes_die_becomes_a_failed_job(redis, start_worker, send, log):
     send("long", "jobs", "late", 60)
     for times in (1, 2):
-        assert not get_dead_letter_reasons(redis)
+        assert not get_failure_reasons(redis)
         worker = start_worker(strategies_max_deliveries=2, pool="threads")
         log.wait(times)
         worker.process.kill()
         worker.wait()
-    assert len(get_dead_letter_reasons(redis)) == 1
+    assert len(get_failure_reasons(redis)) == 1
     assert not redis.client.exists("jobs", "unacked")
 
 

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Event
 
 from tests.faults.conftest import wait_until_done
-from tests.faults.test_kills import get_dead_letter_reasons
+from tests.faults.test_kills import get_failure_reasons
 from tests.support.waiting import wait_until
 
 PROJECT = "tests.faults.project"
@@ -40,7 +40,7 @@ def test_shutdowns_in_the_middle_of_fetching_neither_lose_nor_repeat_a_job(
     start_worker()
     wait_until_done(redis)
     assert sorted(log.wait(len(names)), key=int) == names
-    assert not get_dead_letter_reasons(redis)
+    assert not get_failure_reasons(redis)
 
 
 def test_a_scheduled_job_runs_once_when_due_after_a_restart_of_redis(

@@ -112,8 +112,8 @@ MUTATIONS = {
     "scan-miscounts-backlog": Mutation(
         "broker/lua/admin/rewind_scan.lua", "subqueues.adjust_size(queue, -moved)"
     ),
-    "dead-letter-keeps-unique-key": Mutation(
-        "broker/lua/failed/_dead_letters.lua", "unique.finish(reservation, true)"
+    "failed job-keeps-unique-key": Mutation(
+        "broker/lua/failed/_failed_jobs.lua", "unique.finish(reservation, true)"
     ),
     "old-job-frees-newer-key": Mutation(
         "broker/lua/unique/_unique.lua", "'token') == token", "'token')"
@@ -142,7 +142,7 @@ MUTATIONS = {
         "broker/lua/core/_settlement.lua", "release_holds(reservation, true)"
     ),
     "failure-stops-no-sequence": Mutation(
-        "broker/lua/failed/_dead_letters.lua",
+        "broker/lua/failed/_failed_jobs.lua",
         "subqueues.stop_sequence(queue, letter.priority, letter.stops, entry_id)",
     ),
     "slot-skips-early-ack": Mutation(

@@ -16,7 +16,7 @@ def count_jobs(app):
 
 
 def test_batched_jobs_stay_queued_until_a_stock_worker_runs_each_once(app, start_worker, send, log):
-    # Without a grace period, a job that was treated as unknown would become a dead letter at once.
+    # Without a grace period, a job that was treated as unknown would are kept as failed at once.
     ours = start_worker(project=PROJECT, strategies_unknown_task_grace=0)
     assert "task batched has its own Strategy and needs a stock worker" in ours.log()
 

@@ -212,9 +212,9 @@ def end_by_lost_worker(jobs, web1, redis, job_id):
     jobs.store.unregister("web1")
 
 
-def end_by_dead_letter(jobs, web1, redis, job_id):
+def end_by_failed_job(jobs, web1, redis, job_id):
     jobs.run_now(JobSelector())
-    jobs.store.dead_letter(web1.fetch().tag, "a reason", FailureCause.INVALID)
+    jobs.store.fail_job(web1.fetch().tag, "a reason", FailureCause.INVALID)
 
 
 def end_by_move_and_purge(jobs, web1, redis, job_id):
@@ -229,7 +229,7 @@ ENDINGS = {
     "revoke": end_by_revoke,
     "rollback": end_by_rollback,
     "lost worker": end_by_lost_worker,
-    "dead letter": end_by_dead_letter,
+    "failed job": end_by_failed_job,
 }
 
 

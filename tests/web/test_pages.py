@@ -30,7 +30,7 @@ def get_names(rows: list[str]) -> list[str]:
 def test_unknown_figures_are_not_shown_as_zero(client, redis):
     redis.client.lpush("jobs", "{}")
     text = client.read()
-    assert re.search("Waiting 1 job .* Latency - .* Throughput - .* Failure rate - ", text)
+    assert re.search("Waiting 1 job .* Wait - .* Throughput - .* Failure rate - ", text)
     assert "Not measured in this period" in text
 
 

@@ -1,4 +1,4 @@
-"""Long jobs save their state, give way, and are cancelled at their checkpoints."""
+"""Long jobs save their state, yield, and are cancelled at their checkpoints."""
 
 from __future__ import annotations
 

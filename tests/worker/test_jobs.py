@@ -116,7 +116,7 @@ INVALID_MESSAGES = {
 }
 
 
-def test_a_bad_message_becomes_a_dead_letter_and_the_next_job_runs(redis, send, log):
+def test_a_bad_message_becomes_a_failed_job_and_the_next_job_runs(redis, send, log):
     redis.client.delete("strategies:{jobs}:dead")
     for bad in INVALID_MESSAGES.values():
         redis.client.lpush("jobs", bad)

@@ -9,9 +9,9 @@ from celery_strategies.admin.formatting import (
     format_age,
     format_count,
     format_duration,
-    format_latency,
     format_pause,
     format_tenant,
+    format_wait,
 )
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.models import STARVATION_REMEDY
@@ -20,8 +20,8 @@ from celery_strategies.checks.registry import Finding, register
 
 #: This many pauses are named. One more finding counts the others.
 MAX_PAUSES = 20
-#: A queue at its limit is reported from this latency on, in seconds. The alert ``CeleryHighLatency`` has the same.
-HIGH_LATENCY = 15 * 60
+#: A queue at its limit is reported from this wait on, in seconds. The alert ``CeleryLongWait`` has the same.
+LONG_WAIT = 15 * 60
 
 
 @register("jobs")
@@ -35,9 +35,11 @@ def check_queues(snapshot: Snapshot) -> Iterator[Finding]:
             )
             yield Finding("starvation", message, STARVATION_REMEDY.format(queue=queue.name))
         yield from _check_stopped(queue)
-        is_late = queue.latency and queue.latency.seconds >= HIGH_LATENCY
+        is_late = queue.wait and queue.wait.seconds >= LONG_WAIT
         if is_late and not queue.limit.get_capacity(snapshot.now):
-            message = f"{queue.name} is at its limit, and a job has waited {format_latency(queue.latency)}"
+            message = (
+                f"{queue.name} is at its limit, and a job has waited {format_wait(queue.wait)}"
+            )
             hint = "add slots or raise the percentage" if queue.limit.percent else "raise the limit"
             yield Finding.warning("quota", message, hint)
 

@@ -406,7 +406,7 @@ def _describe_checkpoint(summary: MessageSummary, state: JobState) -> dict[str, 
 
 
 def _describe_failure(message: FailedMessage) -> JobFailure:
-    """Return the failure of a dead letter."""
+    """Return the failure of a failed job."""
     error = message.error or ERRORS_BY_CAUSE.get(message.cause, StrategiesError.__name__)
     failed_at = int(message.entry_id.partition("-")[0]) / 1000
     return JobFailure(error, message.reason, message.traceback or None, failed_at, message.started)

@@ -1,6 +1,6 @@
 """A job's checkpoint, as it is stored in the job's message.
 
-The checkpoint is a property of the message, so it goes wherever the job goes: back to its queue, into a dead letter,
+The checkpoint is a property of the message, so it goes wherever the job goes: back to its queue, to the failed jobs,
 or to another queue. It also ends with the job, and no script has to delete it.
 """
 

@@ -9,7 +9,7 @@ from celery_strategies.broker.constants import RETENTION_MAX_AGE, RETENTION_MAX_
 
 
 class FailureCause(Enum):
-    """Why a job became a dead letter. The cause decides the exception on Celery's failure path."""
+    """Why a job was kept as failed. The cause decides the exception on Celery's failure path."""
 
     WORKER_LOST = "worker_lost"
     NOT_REGISTERED = "not_registered"
@@ -22,17 +22,17 @@ class FailureCause(Enum):
 
 
 class Disposal(Enum):
-    """What becomes of a dead letter after Celery's failure path."""
+    """What becomes of a failed job after Celery's failure path."""
 
     KEEP = "keep"
     #: The job has succeeded after all.
     DELETE = "delete"
-    #: Because of ``keep_failed=False``. A letter stays, without them, only if it has stopped its ordered sequence.
+    #: Because of ``keep_failed=False``. A record stays, without them, only if it has stopped its ordered sequence.
     DELETE_ARGUMENTS = "delete_arguments"
 
 
 class Failure(NamedTuple):
-    """A dead letter that a slot has claimed, to take Celery's failure path for it."""
+    """A failed job that a slot has claimed, to take Celery's failure path for it."""
 
     queue: str
     entry_id: str

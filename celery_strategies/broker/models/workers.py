@@ -110,7 +110,7 @@ class PendingWork(NamedTuple):
 
     #: Jobs that wait for their ETA, or for a rate or a pause.
     has_timers: bool
-    #: Dead letters that have not taken Celery's failure path.
+    #: Failed jobs that have not taken Celery's failure path.
     has_unreported_failures: bool
     #: Jobs in Kombu's lists or in subqueues.
     has_jobs: bool
@@ -119,14 +119,14 @@ class PendingWork(NamedTuple):
 
 
 class RecoveredJobs(NamedTuple):
-    """How many of an unregistered worker's jobs were requeued, and how many became dead letters."""
+    """How many of an unregistered worker's jobs were requeued, and how many were kept as failed."""
 
     requeued: int
-    dead_letters: int
+    failed_jobs: int
 
     @classmethod
     def add_up(cls, batches: Sequence[RecoveredJobs]) -> RecoveredJobs:
         """Return the total of several batches."""
         return cls(
-            sum(batch.requeued for batch in batches), sum(batch.dead_letters for batch in batches)
+            sum(batch.requeued for batch in batches), sum(batch.failed_jobs for batch in batches)
         )

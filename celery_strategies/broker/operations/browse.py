@@ -53,7 +53,7 @@ class ReservedMessage(NamedTuple):
 
 
 class FailedMessage(NamedTuple):
-    """An entry of a queue's dead letter stream."""
+    """An entry of a queue's stream of failed jobs."""
 
     raw: bytes
     priority: int
@@ -198,14 +198,14 @@ class MessageReader:
                     break
 
     def get_last_failure_id(self, queue: str) -> str | None:
-        """Return the entry id of a queue's latest dead letter, or None if it has none."""
+        """Return the entry id of a queue's latest failed job, or None if it has none."""
         entries = self._execute("XREVRANGE", self.store.keys.dead(queue), "+", "-", "COUNT", 1)
         return entries[0][0].decode() if entries else None
 
     def iter_failed(
         self, queue: str, last_id: str = "+", *, newest_first: bool = False
     ) -> Iterator[list[FailedMessage]]:
-        """Yield batches of a queue's dead letters up to and including *last_id*, by default oldest first."""
+        """Yield batches of a queue's failed jobs up to and including *last_id*, by default oldest first."""
         command, start, end = (
             ("XREVRANGE", last_id, "-") if newest_first else ("XRANGE", "-", last_id)
         )
@@ -213,7 +213,7 @@ class MessageReader:
             "read_failed", queue, command, start, end, self._fragment
         ):
             last, entries = reply
-            yield [_parse_dead_letter(queue, *entry) for entry in entries]
+            yield [_parse_failed_job(queue, *entry) for entry in entries]
             start = f"({last.decode()}"
 
     def read_reserved(self, tags: Sequence[DeliveryTag]) -> Iterator[ReservedMessage]:
@@ -257,8 +257,8 @@ def _parse_scheduled(member: bytes, score: bytes) -> ScheduledMessage:
     return ScheduledMessage(raw, priority, float(score) // 1 / 1000, member)
 
 
-def _parse_dead_letter(queue: str, entry_id: bytes, flat: Sequence[bytes]) -> FailedMessage:
-    """Parse an entry of a dead letter stream."""
+def _parse_failed_job(queue: str, entry_id: bytes, flat: Sequence[bytes]) -> FailedMessage:
+    """Parse an entry of a stream of failed jobs."""
     fields = dict(_pairs(flat))
     raw = fields.pop(b"message", b"")
     text = {name.decode(): value.decode(errors="replace") for name, value in fields.items()}

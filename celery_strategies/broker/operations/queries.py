@@ -88,8 +88,8 @@ class QueueRecord(NamedTuple):
     due: int
     #: The ETA of the earliest of those.
     first_due: float | None
-    dead_letters: int
-    #: How many of the dead letters the retention may drop, and how many it has dropped.
+    failed_jobs: int
+    #: How many of the failed jobs the retention may drop, and how many it has dropped.
     evictable: int
     evicted: int
     unique_keys: int
@@ -171,7 +171,7 @@ def count_scheduled(store: Store, queue: str) -> int:
 
 
 def count_unreported(store: Store, queue: str) -> int:
-    """Return the number of a queue's dead letters that no worker has taken through Celery's failure path yet."""
+    """Return the number of a queue's failed jobs that no worker has taken through Celery's failure path yet."""
     return store.connection.execute("ZCARD", store.keys.unreported(queue))
 
 
@@ -235,7 +235,7 @@ def get_bound_queues(store: Store, timeout: float = math.inf) -> set[str]:
 
 def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -> QueueRecord:
     """Return the state of a queue, apart from its subqueues and limits. *priorities* are those of Kombu's lists."""
-    scheduled, due, dead_letters, evictable, unique_keys = execute_batched(
+    scheduled, due, failed_jobs, evictable, unique_keys = execute_batched(
         store,
         [
             ("ZCARD", store.keys.scheduled(queue)),
@@ -266,7 +266,7 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -
             overrides[SubqueueId.parse(suffix).tenant] = float(state[field])
         elif kind == "stopped":
             priority, _, tenant = suffix.partition(":")
-            # The value is the entry id of a dead letter, or a delivery tag. Only a tag has colons.
+            # The value is the entry id of a failed job, or a delivery tag. Only a tag has colons.
             stopped[tenant or None, int(priority)] = ":" not in state[field]
     is_locked = abs(1000 * now - float(state.get("lock_renewed_at", 0))) < constants.LOCK_TTL_MS
     return QueueRecord(
@@ -274,7 +274,7 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -
         scheduled=scheduled,
         due=due,
         first_due=float(first_due[1]) / 1000 if first_due else None,
-        dead_letters=dead_letters,
+        failed_jobs=failed_jobs,
         evictable=evictable,
         unique_keys=unique_keys,
         evicted=int(state.get("evicted", 0)),

@@ -253,10 +253,10 @@ class ReservationOperations(BaseStore):
         Args:
             tag: The reservation.
             reason: Decides whether the message goes to the front or the back.
-            max_deliveries: The number of crashes that makes the message a dead letter instead; 0 for unlimited.
+            max_deliveries: The number of crashes after which the job fails instead; 0 for unlimited.
         """
         reply = self.run_script("requeue", tag.encode(), reason.value, max_deliveries)
-        _log_dead_letter(reply)
+        _log_failed_job(reply)
         return bool(reply)
 
     def schedule(
@@ -274,7 +274,7 @@ class ReservationOperations(BaseStore):
             self.run_script("schedule", tag.encode(), due_at * 1000, delay_ms, placement.value)
         )
 
-    def dead_letter(
+    def fail_job(
         self,
         tag: DeliveryTag,
         reason: str,
@@ -283,12 +283,12 @@ class ReservationOperations(BaseStore):
         started: bool = False,
         traceback: str = "",
     ) -> bool:
-        """End a reservation, keep its message as a dead letter, and log the reason."""
+        """End a reservation, keep its message as failed, and log the reason."""
         text, trace = (each.encode(errors="backslashreplace") for each in (reason, traceback))
         reply = self.run_script(
-            "dead_letter", tag.encode(), text, cause.value, int(started), None, trace
+            "fail_job", tag.encode(), text, cause.value, int(started), None, trace
         )
-        _log_dead_letter(reply)
+        _log_failed_job(reply)
         return bool(reply)
 
     def keep_failed(
@@ -299,16 +299,16 @@ class ReservationOperations(BaseStore):
         *,
         with_arguments: bool = True,
     ) -> bool:
-        """End the reservation of a job whose failure Celery has recorded, and keep its message as a dead letter.
+        """End the reservation of a job whose failure Celery has recorded, and keep its message as failed.
 
         Unless *with_arguments* is set, only a job that stops its ordered sequence is kept, and only its name and id.
         """
         name, reason, traceback = (text.encode(errors="backslashreplace") for text in error)
         arguments = (reason, FailureCause.REPORTED.value, 1, name, traceback, stats_entry)
-        return bool(self.run_script("dead_letter", tag.encode(), *arguments, int(with_arguments)))
+        return bool(self.run_script("fail_job", tag.encode(), *arguments, int(with_arguments)))
 
     def claim_failure(self, queues: Iterable[str], claim_ms: int) -> Failure | None:
-        """Claim a dead letter that has not taken Celery's failure path. Each new claim lasts twice as long."""
+        """Claim a failed job that has not taken Celery's failure path. Each new claim lasts twice as long."""
         now = (
             time.time()
         )  # Before the call, so that a slow reply cannot make the fetch seem later than it was.
@@ -328,7 +328,7 @@ class ReservationOperations(BaseStore):
         )
 
     def confirm_failure(self, failure: Failure, disposal: Disposal = Disposal.KEEP) -> None:
-        """Record that a claimed dead letter has taken the failure path, and optionally delete the letter."""
+        """Record that a claimed failed job has taken the failure path, and optionally delete the record."""
         self.run_script("confirm_failure", failure.queue, failure.entry_id, disposal.value)
 
     def replace_reserved_message(self, tag: DeliveryTag, queue: str, envelope: Envelope) -> None:
@@ -353,11 +353,11 @@ class ReservationOperations(BaseStore):
         return (json.loads(record)[0] if record else None), score is None
 
 
-def _log_dead_letter(reply: int | list[bytes]) -> None:
-    """Log the dead letter that a script reports as ``[queue, reason]``, if any."""
+def _log_failed_job(reply: int | list[bytes]) -> None:
+    """Log the failed job that a script reports as ``[queue, reason]``, if any."""
     if isinstance(reply, list):
         queue, reason = (part.decode(errors="replace") for part in reply)
         logger.error(
-            "A job of queue %s became a dead letter: %s. See `celery strategies jobs list --state failed`",
+            "A job of queue %s was kept as failed: %s. See `celery strategies jobs list --state failed`",
             *(queue, reason),
         )

@@ -81,13 +81,13 @@ class WorkerOperations(BaseStore):
         max_deliveries: int | None = None,
         stages: Mapping[DeliveryTag, JobStage] | None = None,
     ) -> RecoveredJobs | None:
-        """Remove a stopped or dead worker. Requeue its jobs, except that started and acked ones become dead letters.
+        """Remove a stopped or dead worker. Requeue its jobs, except that started and acked ones are kept as failed.
 
         Args:
             worker_id: The worker to remove.
             only_if_stale: Whether to do nothing unless the worker's lease has expired. Started and acked jobs then stay
                 reserved for the worker's ``lost_job_grace``, after which the worker is stale once more.
-            max_deliveries: For a crashed worker, the number of crashes that makes a job a dead letter (0 for
+            max_deliveries: For a crashed worker, the number of crashes after which a job fails (0 for
                 unlimited). None for a shutdown, which counts against no job.
             stages: How far each job got; a missing job had not started, or had finished if it is acked. None if
                 unknown: all count as started.
@@ -132,10 +132,10 @@ class WorkerOperations(BaseStore):
         while len(oldest_first) > UNREGISTER_BATCH_SIZE:
             if not (reply := run_batch(oldest_first[-UNREGISTER_BATCH_SIZE:])):
                 return
-            requeued, dead_letters, is_complete = reply
+            requeued, failed_jobs, is_complete = reply
             if is_complete:
                 del oldest_first[-UNREGISTER_BATCH_SIZE:]
-            yield RecoveredJobs(requeued, dead_letters)
+            yield RecoveredJobs(requeued, failed_jobs)
         while reply := run_batch(None):
             yield RecoveredJobs(*reply[:2])
 

@@ -8,9 +8,9 @@ from dataclasses import replace
 from flask import Blueprint, Response, abort, request
 
 from celery_strategies.admin import FailureGroup, JobSelector
-from celery_strategies.admin.latency import get_oldest
 from celery_strategies.admin.snapshot import JobCounts, Task
 from celery_strategies.admin.tenants import build_rows, build_summary
+from celery_strategies.admin.wait import get_oldest
 from celery_strategies.web import columns
 from celery_strategies.web.charts import Charts
 from celery_strategies.web.context import Dashboard, get_dashboard, get_snapshot
@@ -34,7 +34,7 @@ def overview() -> Response:
         "overview.html",
         tenants=build_summary(tenants, charts.colors) if has_tenants else None,
         counts=vars(JobCounts.add_up(queue.counts for queue in queues)),
-        latency=get_oldest(queue.latency for queue in queues),
+        wait=get_oldest(queue.wait for queue in queues),
         workers=workers,
         charts=charts,
         findings=get_dashboard().cache(Dashboard.run_checks).get(),

@@ -186,7 +186,7 @@ class SlotPool(BasePool, Generic[Handle]):
     def on_job_lost(self, tag: DeliveryTag) -> None:
         """Requeue a job whose slot exited while running it, and count the crash.
 
-        After ``max_deliveries`` crashes, or if it was acked early, the job becomes a dead letter instead.
+        After ``max_deliveries`` crashes, or if it was acked early, the job is kept as failed instead.
         """
         self.context.store.requeue(tag, RequeueReason.CRASHED, self.settings.max_deliveries)
 

@@ -310,7 +310,7 @@ class ProcessPool(SlotPool[Child]):
             super().on_job_lost(tag)
         elif job is None or child.report_error:
             reason = f"worker lost, and cannot record the outcome: {truncate_line(repr(child.report_error))}"
-            store.dead_letter(tag, reason, FailureCause.WORKER_LOST, started=True)
+            store.fail_job(tag, reason, FailureCause.WORKER_LOST, started=True)
         elif self._was_cancelled(child, job.request):
             pass  # Unregistering the worker settles all such jobs, in their order.
         elif not job.request.acknowledged:

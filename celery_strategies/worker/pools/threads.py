@@ -16,7 +16,7 @@ from celery.worker import state
 from celery_strategies import patches
 from celery_strategies.broker.models import FailureCause, RequeueReason
 from celery_strategies.broker.pool import StorePool
-from celery_strategies.consumer.outcomes import DeadLettered, Outcome, Requeued
+from celery_strategies.consumer.outcomes import Aborted, Outcome, Requeued
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import upstream
 from celery_strategies.execution.delivery import TaskDelivery
@@ -73,7 +73,7 @@ class CancellableDelivery(TaskDelivery):
             deadline = time.monotonic() + TERMINATION_TIMEOUT
             while not (self.outcome or upstream.is_termination_recorded(self.request)):
                 if time.monotonic() > deadline:
-                    return DeadLettered("cannot record the outcome: terminated", FailureCause.ERROR)
+                    return Aborted("cannot record the outcome: terminated", FailureCause.ERROR)
                 self.slot.sleep(0.01)
             self.request.acknowledge()
         return super().get_default_outcome()

@@ -94,9 +94,7 @@ def _is_result_justified(history: History, job: Job) -> bool:
             return job.expires is not None or job.behavior in ("revoke", "terminate", "cancel")
         case ["FAILURE", _] if job.operation == "retry" and history.select("operation", job.id):
             return True  # The retry has removed the evidence.
-        case ["FAILURE", _] if history.select("dead_letter", job.id) or _may_fail_chord(
-            history, job
-        ):
+        case ["FAILURE", _] if history.select("aborted", job.id) or _may_fail_chord(history, job):
             return True
         case ["FAILURE", "TimeLimitExceeded"]:
             return job.behavior == "overrun"
@@ -142,14 +140,14 @@ def _find_possible_losses(history: History, job: Job, before: float) -> set[Loss
     return losses
 
 
-def check_dead_letters(history: History) -> Iterator[Violation]:
-    """A dead letter needs evidence for its reason, and a poison job kills only a bounded number of processes."""
-    for letter in history.select("dead_letter"):
+def check_aborted_jobs(history: History) -> Iterator[Violation]:
+    """A failed job needs evidence for its reason, and a poison job kills only a bounded number of processes."""
+    for letter in history.select("aborted"):
         if not history.select("forge", letter.job) and not _is_letter_justified(
             history, history.jobs[letter.job], letter.text, get_span(letter).start
         ):
             yield Violation(
-                "G7 blame", f"{letter.job} is a dead letter without cause", (letter.job,)
+                "G7 blame", f"{letter.job} is a failed job without cause", (letter.job,)
             )
     for job in (job for job in history.jobs.values() if job.behavior == "poison"):
         # A death during a shutdown counts against no job.
@@ -204,7 +202,7 @@ def check_failed_jobs(history: History) -> Iterator[Violation]:
         if (
             error in KEPT_ERRORS
             and _is_result_justified(history, job)
-            and not (kept or history.select("dead_letter", job.id))
+            and not (kept or history.select("aborted", job.id))
         ):
             yield Violation("G1 not kept", f"{job.id} failed with {error}, but is gone", (job.id,))
         expected = {"fail": "PlannedError", "overrun": "TimeLimitExceeded"}.get(job.behavior)
@@ -340,7 +338,7 @@ def check_workers(history: History) -> Iterator[Violation]:
 
 def check_no_leftover_keys(history: History) -> Iterator[Violation]:
     """When all jobs are done and all workers have stopped, only the keys of queues remain."""
-    kept = history.select("failed") + history.select("dead_letter")
+    kept = history.select("failed") + history.select("aborted")
     # If an operator retries a kept job of a debounce key, its generation tells whether a later one has started.
     keeps_generations = any(
         each.job in history.jobs and history.jobs[each.job].task == "debounced" for each in kept

@@ -13,7 +13,7 @@ MAX_IDLE_BYTES = 16_000
 
 def check_one_outcome(history: History) -> Iterator[Violation]:
     """A job that has succeeded, and so has published its callbacks, neither calls its errback nor is kept as lost."""
-    lost = [each for each in history.select("dead_letter") if each.text.startswith("worker lost")]
+    lost = [each for each in history.select("aborted") if each.text.startswith("worker lost")]
     for failure in history.select("errback") + lost:
         job, time = history.jobs.get(failure.job), get_span(failure).start
         if job and history.select("success", job.id) and not _may_fail_too(history, job, time):
@@ -67,7 +67,7 @@ def check_full_redis(history: History) -> Iterator[Violation]:
         if (
             any(run.is_complete for run in runs)
             and not any(run.losses for run in runs)
-            and (history.results[job.id] != "SUCCESS" or history.select("dead_letter", job.id))
+            and (history.results[job.id] != "SUCCESS" or history.select("aborted", job.id))
         ):
             message = f"{job.id} returned, but is {history.results[job.id]}"
             yield Violation("G9 success lost", message, (job.id,))
@@ -86,7 +86,7 @@ def check_forgeries(history: History) -> Iterator[Violation]:
     for event in history.select("forbidden"):
         yield Violation("forgery", f"a forged message {event.text}", (event.job,))
     for event in history.select("forge"):
-        if not history.select("dead_letter", event.job):
+        if not history.select("aborted", event.job):
             yield Violation("forgery", f"{event.job} was not kept", (event.job,))
 
 

@@ -6,7 +6,7 @@
 -- Safe to repeat: the second call finds none of the jobs.
 local classifier = require('classifier')
 local commands = require('commands')
-local dead_letters = require('dead_letters')
+local failed_jobs = require('failed_jobs')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
@@ -32,8 +32,8 @@ end
 -- For a failed job that has stopped its ordered sequence, the second result is the sequence's tenant.
 local function remove(source, priority, subqueue, member, is_replaced)
   if source == 'failed' then
-    local letter, has_stopped = dead_letters.remove(queue, member, is_replaced)
-    return letter ~= nil, has_stopped and letter.stops
+    local record, has_stopped = failed_jobs.remove(queue, member, is_replaced)
+    return record ~= nil, has_stopped and record.stops
   elseif source == 'scheduled' then
     return scheduled.remove(queue, member)
   elseif source == 'kombu' then

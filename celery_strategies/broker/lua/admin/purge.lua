@@ -1,4 +1,4 @@
--- Delete a queue's new and scheduled messages, and a batch of its subqueues. Running jobs and dead letters stay.
+-- Delete a queue's new and scheduled messages, and a batch of its subqueues. Running jobs and failed jobs stay.
 -- ARGV: prefix, queue, priorities of Kombu's lists (digits), batch size (subqueues)
 -- Returns: {messages deleted, unique keys freed}
 -- Safe to repeat: call it until both numbers are 0.

@@ -73,7 +73,7 @@ function scheduled.drain(queue, until_ms, batch_size, enqueue)
     if tonumber(due_ms) > until_ms then
       return count, tonumber(due_ms)
     end
-    -- A malformed entry is enqueued as it is, and becomes a dead letter.
+    -- A malformed entry is enqueued as it is, and is kept as failed.
     local id, priority, start = entry:match('^(%S+) (%d) ()')
     enqueue(priority or '0', entry:sub(start or 1), id and id:sub(-#FOR_KOMBU) == FOR_KOMBU)
     call('ZREMRANGEBYRANK', key, 0, 0)

@@ -7,7 +7,7 @@
 local budget = require('budget')
 local clock = require('clock')
 local commands = require('commands')
-local dead_letters = require('dead_letters')
+local failed_jobs = require('failed_jobs')
 local fair_share = require('fair_share')
 local ids = require('ids')
 local keys = require('keys')
@@ -87,7 +87,7 @@ local stalled_ms, has_swept = {}, false
 for i = 2, #ARGV, 2 do
   local queue = ARGV[i]
   retention.record(queue, 0, 0)
-  if not budget.has_remaining() or not dead_letters.trim(queue) then
+  if not budget.has_remaining() or not failed_jobs.trim(queue) then
     break
   end
   call('PEXPIRE', keys.run_times(queue), clock.DAY_MS)
@@ -106,6 +106,6 @@ for i = 2, #ARGV, 2 do
   table.insert(stalled_ms, observe_next_job(queue, ARGV[i + 1]))
 end
 for _, queue in ipairs(retention.sample_queues(SAMPLED_QUEUES)) do
-  dead_letters.trim(queue)
+  failed_jobs.trim(queue)
 end
 return stalled_ms

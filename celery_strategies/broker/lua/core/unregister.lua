@@ -2,17 +2,17 @@
 --
 -- A stale worker may only be cut off from Redis. Its jobs that were acked early cannot run elsewhere, so nothing is
 -- gained by failing them at once. They are detached, and the worker stays listed as missing for its `lost_job_grace`.
--- If it returns, its slots settle those jobs as usual. Otherwise it becomes stale again, and they become dead letters.
+-- If it returns, its slots settle those jobs as usual. Otherwise it becomes stale again, and they are kept as failed.
 -- ARGV: prefix, worker id, only if stale (0 or 1), then optionally (see Store.unregister): max deliveries, stages
 --   (JSON), delivery tags (JSON array; by default, the call reads all reservations and takes the newest)
--- Returns: {jobs requeued, dead letters, 1 if all given tags are settled}, or nil if the worker is unknown, or must be
+-- Returns: {jobs requeued, failed jobs, 1 if all given tags are settled}, or nil if the worker is unknown, or must be
 --   stale and is not
 -- Safe to repeat: call it until it returns nil.
 local backlog = require('backlog')
 local budget = require('budget')
 local call = require('commands').call
 local clock = require('clock')
-local dead_letters = require('dead_letters')
+local failed_jobs = require('failed_jobs')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
@@ -73,20 +73,20 @@ local function get_failure_reason(reservation, message)
   if reservations.is_acked(reservation.tag) then
     return 'worker lost: ' .. (info.name or worker_id) .. ' exited after the job had started and was acked'
   elseif crashed then
-    local crashes = dead_letters.record_crash(message)
+    local crashes = failed_jobs.record_crash(message)
     local is_sole_suspect = ran_alone or reservation.isolated
-    return is_sole_suspect and dead_letters.get_poison_reason(crashes, max_deliveries) or nil
+    return is_sole_suspect and failed_jobs.get_poison_reason(crashes, max_deliveries) or nil
   end
 end
 
 -- Delete a batch of the worker's broadcast queue. Only a call that finds no jobs deletes the queue's other keys and
--- returns true. Its dead letters stay, within the retention.
+-- returns true. Its failed jobs stay, within the retention.
 local function delete_broadcast_queue()
   local queue = ids.broadcast_queue(worker_id)
   if backlog.delete_batch(queue, '0', constants.UNREGISTER_BATCH_SIZE) > 0 then
     return false
   end
-  if dead_letters.abandon_reports(queue, constants.UNREGISTER_BATCH_SIZE) then
+  if failed_jobs.abandon_reports(queue, constants.UNREGISTER_BATCH_SIZE) then
     return false
   end
   call('DEL', keys.marker(queue), keys.timers(queue))
@@ -102,7 +102,7 @@ end
 
 local settled, requeued, failed, detached = 0, 0, 0, #found - #held
 
--- End a reservation, and requeue its job or make it a dead letter. `message` is false if there is nothing to keep.
+-- End a reservation, and requeue its job or keep it as failed. `message` is false if there is nothing to keep.
 local function settle(reservation, message, stage)
   if not message then
     reservations.forget_job(reservation)
@@ -112,7 +112,7 @@ local function settle(reservation, message, stage)
     local reason = stage == models.JobStage.STARTED and get_failure_reason(reservation, message)
     if reason then
       local details = { reason = reason, cause = models.FailureCause.WORKER_LOST, started = true }
-      dead_letters.add(reservation, message, details)
+      failed_jobs.add(reservation, message, details)
       failed = failed + 1
     else
       settlement.requeue_front(reservation, message)

@@ -1,14 +1,14 @@
--- Count the memory that failed jobs take, and choose which one to drop. _dead_letters.lua does the dropping.
+-- Count the memory that failed jobs take, and choose which one to drop. _failed_jobs.lua does the dropping.
 --
--- A letter is evictable if its job has run and Celery has recorded the failure. Any other is protected. Two kinds are
--- neither counted nor dropped, because they are work that waits: a letter that no slot has yet claimed for Celery's
+-- A record is evictable if its job has run and Celery has recorded the failure. Any other is protected. Two kinds are
+-- neither counted nor dropped, because they are work that waits: a record that no slot has yet claimed for Celery's
 -- failure path, and one that has stopped an ordered sequence.
---   1. Each queue keeps a number of evictable letters, for some time.
---   2. The evictable letters of all queues share one budget. The queue that takes the most loses its oldest letter, so
+--   1. Each queue keeps a number of evictable records, for some time.
+--   2. The evictable records of all queues share one budget. The queue that takes the most loses its oldest record, so
 --      a storm of failures in one queue does not erase the few of another.
---   3. Protected letters have a second budget of that size, which an operator can raise but not lower.
---   4. Letters yield to waiting jobs. If Redis is nearly full, evictable letters go until it no longer is. Protected
---      letters go only after those, and only as far as they exceed the default budget.
+--   3. Protected records have a second budget of that size, which an operator can raise but not lower.
+--   4. Records yield to waiting jobs. If Redis is nearly full, evictable records go until it no longer is. Protected
+--      records go only after those, and only as far as they exceed the default budget.
 --
 -- A queue's state hash has the payload bytes of both kinds. For each kind, one sorted set has the estimated memory of
 -- each queue, and under the member TOTAL their sum, negated so that it sorts first.
@@ -20,13 +20,13 @@ local memory = require('memory')
 local retention = {}
 
 local TOTAL = ''
--- The allocator rounds a size up by as much as a quarter. A letter also has short fields and an index entry, and a
+-- The allocator rounds a size up by as much as a quarter. A record also has short fields and an index entry, and a
 -- stream allocates 4 KB ahead.
-local ROUNDING, BYTES_PER_LETTER, BYTES_PER_QUEUE = 1.25, 300, 5000
+local ROUNDING, BYTES_PER_RECORD, BYTES_PER_QUEUE = 1.25, 300, 5000
 
--- Return the estimated memory of a queue's letters of one kind.
+-- Return the estimated memory of a queue's records of one kind.
 local function estimate(payload_bytes, count)
-  return count > 0 and math.ceil(ROUNDING * payload_bytes) + count * BYTES_PER_LETTER + BYTES_PER_QUEUE or 0
+  return count > 0 and math.ceil(ROUNDING * payload_bytes) + count * BYTES_PER_RECORD + BYTES_PER_QUEUE or 0
 end
 
 -- Return the sum of one of the sorted sets.
@@ -40,7 +40,7 @@ local function get_largest(key)
 end
 
 -- Return the limits, which are read once in each call: max_jobs, max_age_ms, max_bytes, max_protected_bytes, and
--- `room`, the memory that all letters may take before Redis is nearly full. get_failed_budget() in queries.py is the
+-- `room`, the memory that all records may take before Redis is nearly full. get_failed_budget() in queries.py is the
 -- twin of max_bytes.
 local function get_limits()
   if this_call.retention then
@@ -87,20 +87,20 @@ local function update(queue, field, key, count, delta)
   end
 end
 
--- Record a change of a queue's letters, after it was made, by the payload bytes that each kind has gained. With zeros,
+-- Record a change of a queue's records, after it was made, by the payload bytes that each kind has gained. With zeros,
 -- this only repairs the sorted sets, which may have been deleted from outside.
 function retention.record(queue, evictable_delta, protected_delta)
   update(queue, 'evictable_bytes', keys.evictable_bytes, call('ZCARD', keys.evictable(queue)), evictable_delta)
   update(queue, 'protected_bytes', keys.protected_bytes, call('ZCARD', keys.protected(queue)), protected_delta)
 end
 
--- Return whether a letter is so large that it would push out all others of its kind, and then be dropped itself.
+-- Return whether a record is so large that it would push out all others of its kind, and then be dropped itself.
 function retention.is_too_large(payload_bytes, is_protected)
   local max_evictable_bytes = math.min(get_limits().max_bytes, get_limits().room)
   return estimate(payload_bytes, 1) > (is_protected and get_limits().max_protected_bytes or max_evictable_bytes)
 end
 
--- Return the id of a queue's oldest evictable letter if the queue has too many, or that letter is too old. Else nil.
+-- Return the id of a queue's oldest evictable record if the queue has too many, or that record is too old. Else nil.
 function retention.find_outdated(queue)
   local key = keys.evictable(queue)
   local oldest, failed_at = unpack(call('ZRANGE', key, 0, 0, 'WITHSCORES'))
@@ -109,7 +109,7 @@ function retention.find_outdated(queue)
   end
 end
 
--- Return the queue and the id of the next letter to drop because of its memory, and whether it is protected. Else nil.
+-- Return the queue and the id of the next record to drop because of its memory, and whether it is protected. Else nil.
 -- The id is empty if the queue's index was deleted from outside.
 function retention.find_surplus()
   local evictable, protected = get_total(keys.evictable_bytes), get_total(keys.protected_bytes)
@@ -127,7 +127,7 @@ function retention.find_surplus()
   end
 end
 
--- Return some random queues that have evictable letters.
+-- Return some random queues that have evictable records.
 function retention.sample_queues(count)
   local found = {}
   for _, queue in ipairs(call('ZRANDMEMBER', keys.evictable_bytes, count) or {}) do

@@ -5,7 +5,7 @@
 -- Returns: 1 if the job may start; 0 if it must be postponed, or the reservation had ended
 -- Safe to repeat: a job that was admitted is admitted again.
 local call = require('commands').call
-local dead_letters = require('dead_letters')
+local failed_jobs = require('failed_jobs')
 local keys = require('keys')
 local messages = require('messages')
 local reservations = require('reservations')
@@ -15,7 +15,7 @@ local message = reservation and reservations.get_message(reservation)
 if not message then
   return 0
 end
-local crashes = dead_letters.get_crashes(message)
+local crashes = failed_jobs.get_crashes(message)
 if crashes == 0 or reservation.suspect then
   return 1
 end

@@ -2,6 +2,6 @@
 -- ARGV: prefix, queue
 -- Returns: 1 if the queue is within the retention, else nil
 -- Safe to repeat: each call drops the next batch.
-local dead_letters = require('dead_letters')
+local failed_jobs = require('failed_jobs')
 
-return dead_letters.trim(ARGV[2])
+return failed_jobs.trim(ARGV[2])

@@ -77,7 +77,7 @@ function subqueues.stops_at_failure(reservation)
   return reservation.ordered and (queues.get_options(reservation.queue) or {}).stop_at_failure
 end
 
--- Stop an ordered sequence. `cause` is the entry id of a job's dead letter, or while the job's worker is missing its
+-- Stop an ordered sequence. `cause` is the entry id of a failed job, or while the job's worker is missing its
 -- delivery tag.
 function subqueues.stop_sequence(queue, priority, tenant, cause)
   call('HSET', keys.state(queue), stopped_field(priority, tenant), cause)

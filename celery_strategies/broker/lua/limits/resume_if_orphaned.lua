@@ -2,13 +2,13 @@
 -- ARGV: prefix, queue, priority, tenant, cause (see subqueues.stop_sequence()), dry run (0 or 1)
 -- Returns: 1 if the sequence was stopped by a job that is gone, else nil
 -- Safe to repeat: the second call finds the sequence running.
-local dead_letters = require('dead_letters')
+local failed_jobs = require('failed_jobs')
 local limits = require('limits')
 local reservations = require('reservations')
 local subqueues = require('subqueues')
 
 local queue, priority, tenant, cause, is_dry_run = ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6] == '1'
-if reservations.find(cause) or dead_letters.get(queue, cause) then
+if reservations.find(cause) or failed_jobs.get(queue, cause) then
   return nil
 end
 local is_orphaned = is_dry_run or subqueues.resume_sequence(queue, priority, tenant, cause)

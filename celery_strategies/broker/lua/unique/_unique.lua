@@ -177,7 +177,7 @@ function unique.on_yielded(reservation)
 end
 
 -- Free the key of a reserved job that has ended. If the job was called again since its fetch and has not started, as
--- when it becomes a dead letter, that call is scheduled in its place. A message that `is_kept` may be retried later.
+-- when it is kept as failed, that call is scheduled in its place. A message that `is_kept` may be retried later.
 function unique.finish(reservation, is_kept)
   local key, hash = unique.find(reservation.unique)
   local pending = key and unique.take_pending(hash)

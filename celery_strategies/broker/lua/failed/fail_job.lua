@@ -1,11 +1,11 @@
--- End a reservation and keep its message as a dead letter.
+-- End a reservation and keep its message as failed.
 -- ARGV: prefix, delivery tag, reason, cause (FailureCause in `models`), started (0 or 1), then optionally: name of
 --   the exception, traceback, stats entry (see _stats.lua), may keep the arguments (0 or 1, by default 1). With 0, the
 --   job is kept only if it stops its ordered sequence, and then redacted
 -- Returns: {queue, reason}; 1 if the job is not kept, or a stock worker has restored the message; 0 if the reservation
 --   had ended
 -- Safe to repeat: the second call finds no reservation.
-local dead_letters = require('dead_letters')
+local failed_jobs = require('failed_jobs')
 local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
@@ -23,7 +23,7 @@ if not is_kept then
   reservations.forget_job(reservation)
   stats.record(reservation.queue, ARGV[8], reservation.subqueue)
 elseif message then
-  dead_letters.add(reservation, message, {
+  failed_jobs.add(reservation, message, {
     reason = reason,
     cause = ARGV[4],
     started = started,

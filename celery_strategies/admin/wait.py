@@ -1,4 +1,4 @@
-"""Measure queue latency from the next message of each list. See :class:`~celery_strategies.admin.snapshot.Latency`."""
+"""Measure queue wait from the next message of each list. See :class:`~celery_strategies.admin.snapshot.Wait`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from celery_strategies.admin.messages import MessageSummary, summarize_message
-from celery_strategies.admin.snapshot import Latency, Queue
+from celery_strategies.admin.snapshot import Queue, Wait
 from celery_strategies.broker.models import STARVATION_SECONDS
 from celery_strategies.broker.operations.browse import (
     MessageReader,
@@ -17,11 +17,11 @@ from celery_strategies.broker.operations.browse import (
 from celery_strategies.broker.operations.queries import JobList, QueueRecord
 
 
-def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now: float) -> Queue:
-    """Return a queue with its latency, those of its tenants, and the time for which it has been stalled."""
+def add_waits(reader: MessageReader, queue: Queue, record: QueueRecord, now: float) -> Queue:
+    """Return a queue with its wait, those of its tenants, and the time for which it has been stalled."""
     fingerprint, next_since = record.next_job or (None, now)
     stalled_seconds = 0.0
-    ages: dict[JobList, Latency | None] = {}
+    ages: dict[JobList, Wait | None] = {}
     # These lists count for the queue. A tenant or task that exceeds its limit delays only itself, as intended.
     ready = set()
     measured = [each for each in queue.job_lists if _is_measured(queue, each)]
@@ -40,11 +40,11 @@ def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now:
             is_next = fingerprint and get_fingerprint(raw) == fingerprint
             if is_next and queue.limit.get_capacity(now):
                 stalled_seconds = max(0, now - next_since)
-                age = age or Latency(stalled_seconds, is_lower_bound=True)
+                age = age or Wait(stalled_seconds, is_lower_bound=True)
         ages[job_list] = age
     queue_ages = [ages[each] for each in ready]
     if record.first_due is not None and not queue.limit.paused_until:
-        queue_ages.append(Latency(max(0, now - record.first_due)))
+        queue_ages.append(Wait(max(0, now - record.first_due)))
     by_tenant = defaultdict[str | None, set[JobList]](set)
     for job_list in ages.keys() - queue.kombu_lists:
         by_tenant[job_list.tenant].add(job_list)
@@ -52,27 +52,25 @@ def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now:
     tenants = {
         name: replace(
             tenant,
-            latency=get_oldest(map(ages.get, by_tenant[name])),
+            wait=get_oldest(map(ages.get, by_tenant[name])),
             slot_wait=get_oldest(map(ages.get, by_tenant[name] & needs_slot)),
         )
         for name, tenant in queue.tenants.items()
     }
-    latency = get_oldest(queue_ages)
+    wait = get_oldest(queue_ages)
     if stalled_seconds >= STARVATION_SECONDS:
         queue = replace(queue, starving_behind=_find_starving_behind(queue))
-    return replace(
-        queue, tenants=tenants, ages=ages, latency=latency, stalled_seconds=stalled_seconds
-    )
+    return replace(queue, tenants=tenants, ages=ages, wait=wait, stalled_seconds=stalled_seconds)
 
 
-def get_oldest(latencies: Iterable[Latency | None]) -> Latency | None:
-    """Return the largest of some latencies, as a lower bound if any is one or is unknown. None if all are unknown."""
-    latencies = list(latencies)
-    known = [each for each in latencies if each is not None]
+def get_oldest(waits: Iterable[Wait | None]) -> Wait | None:
+    """Return the largest of some waits, as a lower bound if any is one or is unknown. None if all are unknown."""
+    waits = list(waits)
+    known = [each for each in waits if each is not None]
     if not known:
-        return None if latencies else Latency(0)
-    is_lower_bound = len(known) < len(latencies) or any(each.is_lower_bound for each in known)
-    return Latency(max(each.seconds for each in known), is_lower_bound)
+        return None if waits else Wait(0)
+    is_lower_bound = len(known) < len(waits) or any(each.is_lower_bound for each in known)
+    return Wait(max(each.seconds for each in known), is_lower_bound)
 
 
 def _is_measured(queue: Queue, job_list: JobList) -> bool:
@@ -85,7 +83,7 @@ def _is_measured(queue: Queue, job_list: JobList) -> bool:
 
 def _get_age(
     reader: MessageReader, job_list: JobList, first: MessageSummary, now: float
-) -> Latency | None:
+) -> Wait | None:
     """Return the age of a list's oldest job that is due, or None if its producer has not recorded the time.
 
     That is the first job, with two exceptions. No worker may have put a job with an ETA aside yet. And a job that has
@@ -94,7 +92,7 @@ def _get_age(
     if (first.eta or 0) <= now and not first.has_yielded:
         return _get_job_age(first, now)
     batch = reader.read_front(job_list)
-    ages: list[Latency | None] = []
+    ages: list[Wait | None] = []
     for raw in batch:
         summary = summarize_message(parse_envelope(raw))
         if (summary.eta or 0) <= now:
@@ -104,10 +102,10 @@ def _get_age(
     return get_oldest(ages if len(batch) >= job_list.length else [*ages, None])
 
 
-def _get_job_age(summary: MessageSummary, now: float) -> Latency | None:
+def _get_job_age(summary: MessageSummary, now: float) -> Wait | None:
     """Return for how long a job has been due, or None if that is unknown."""
     since = max(summary.sent_at or 0, summary.eta or 0, summary.due_at or 0)
-    return Latency(max(0, now - since)) if since else None
+    return Wait(max(0, now - since)) if since else None
 
 
 def _find_starving_behind(queue: Queue) -> list[str]:
