@@ -20,6 +20,7 @@ import tempfile
 from collections.abc import Mapping
 from contextlib import ExitStack
 from importlib.metadata import version
+from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
 
@@ -171,7 +172,7 @@ def format_changes(results: Mapping[str, Samples], commit: str) -> str:
 
 def write_page(results: Mapping[str, Samples]) -> None:
     """Rewrite the tables of these scenarios in docs/performance.md."""
-    peers = ", ".join(f"{SYSTEMS[name]} {version(name)}" for name in PEERS)
+    peers = ", ".join(f"{SYSTEMS[name]} {version(name)}" for name in PEERS if find_spec(name))
     sections = {"machine": f"{describe_machine()} The other libraries are {peers}."}
     for name in results.keys() & PAGE_FIGURES.keys():
         samples, figures = results[name], PAGE_FIGURES[name]
@@ -189,7 +190,8 @@ def write_page(results: Mapping[str, Samples]) -> None:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of this benchmark."""
-    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
+    installed = [name for name in SYSTEMS if name not in PEERS or find_spec(name)]
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=installed)
     parser.add_argument("--rounds", type=int, help="default: 7 or 15, by scenario")
     parser.add_argument("--jobs", type=int, help="in each round; default: a few hundred")
     parser.add_argument("--pool", choices=("prefork", "threads"), default="prefork")
@@ -205,7 +207,7 @@ def run(args: argparse.Namespace) -> None:
         for source in filter(None, (ROOT, other)):
             # A worker that compiles the package itself keeps more memory.
             compileall.compile_dir(source / "celery_strategies", quiet=1)
-        for name in args.names or SCENARIOS:
+        for name in args.names or (PAGE_FIGURES if args.write else SCENARIOS):
             scenario = SCENARIOS[name]
             scenario = scenario._replace(
                 jobs=args.jobs or scenario.jobs,

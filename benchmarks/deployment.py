@@ -100,7 +100,13 @@ def run(args: argparse.Namespace) -> None:
             )
     if args.write:
         rows = [
-            (title, *(summarize(each[kind]) for each in results.values()))
+            (
+                title,
+                *(
+                    f"{summarize(each[kind])}, longest {max(each[kind]):.0f} s"
+                    for each in results.values()
+                ),
+            )
             for kind, title in TITLES.items()
         ]
         write_sections({"deployment": format_table(("Total delay", *results), rows)})

@@ -38,6 +38,8 @@ def main() -> None:
     args = parser.parse_args()
     if unknown := set(args.names) - set(args.module.NAMES):
         parser.error(f"unknown name: {', '.join(sorted(unknown))}")
+    if args.write and len(sys.argv) > 3:
+        parser.error("--write takes no other arguments, because the page describes the defaults")
     args.module.run(args)
 
 

@@ -44,6 +44,7 @@ jobs:
           path: dist/
       - run: mv dist/notes.md .
       - uses: pypa/gh-action-pypi-publish@release/v1
+        with: {skip-existing: true}  # So that the job can be run again if the next step fails.
       - run: gh release create "$GITHUB_REF_NAME" dist/*.whl dist/*.tar.gz --notes-file notes.md
         env:
           GH_REPO: ${{ github.repository }}

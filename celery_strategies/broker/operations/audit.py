@@ -46,8 +46,8 @@ class AuditEntry:
 
     Attributes:
         time: Unix time, by the Redis clock.
-        user: As in [`Actor`][celery_strategies.admin.Actor].
-        interface: As in [`Actor`][celery_strategies.admin.Actor].
+        user: As in ``Actor``.
+        interface: As in ``Actor``.
         action: Such as `pause` or `delete jobs`.
         details: The target and the values, such as `queue`, `tenant`, `task` and `seconds`. An operation on jobs has
             its selector, and then either `changed`, or `unfinished` if it is still running or its process was killed.
