@@ -449,12 +449,15 @@ class _Collector:
         """Yield each tenant's limit in a queue, and its overall limit. Jobs without a tenant have neither."""
         unlimited = Limit(LimitId("tenant", queue), queue)
         yield None, (unlimited, unlimited)
-        new = [LimitId.for_tenant(None, name) for name in names if name not in self.overall]
-        self.overall |= {limit.id.name: limit for limit in self._collect_limits(new, options)}
-        for own in self._collect_limits(
-            [LimitId.for_tenant(queue, name) for name in names], options
-        ):
-            limit, overall = own, self.overall[own.id.name]
+        # The configured rule of an overall limit is in each queue's options, and their workers may disagree.
+        own_limits, overall_limits = (
+            self._collect_limits([LimitId.for_tenant(scope, name) for name in names], options)
+            for scope in (queue, None)
+        )
+        for own, overall in zip(own_limits, overall_limits, strict=True):
+            if overall.is_active:
+                self.overall[own.id.name] = overall
+            limit = own
             # An overall percentage also holds for the slots of each queue.
             share = LimitRule(percent=overall.percent).get_concurrency(self.slots[queue])
             if share and share < min(each.concurrency or math.inf for each in (own, overall)):

@@ -26,7 +26,11 @@ class ProcessTree:
     ) -> None:
         self._mark = uuid.uuid4().hex
         with log.open("a") as output:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+            streams: dict[str, Any] = {
+                "stdin": subprocess.DEVNULL,
+                "stdout": output,
+                "stderr": output,
+            }
             self.process = subprocess.Popen(
                 command,
                 env={**env, "PROCESS_TREE": self._mark},

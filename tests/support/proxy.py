@@ -60,7 +60,8 @@ class Proxy:
         """Stop the thread, and close all connections."""
         self._is_open = False
         self._thread.join()
-        for each in (self._selector, *self._targets, *self._peers):
+        self._selector.close()
+        for each in (*self._targets, *self._peers):
             each.close()
 
     def set_mode(self, mode: Mode) -> None:
