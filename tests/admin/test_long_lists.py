@@ -15,6 +15,7 @@ from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.broker.operations.audit import iter_audit_log
 from celery_strategies.broker.operations.browse import MAX_BATCH_BYTES, MessageReader
 from celery_strategies.broker.operations.queries import get_kombu_lists
+from celery_strategies.errors import StrategiesError
 
 COUNT = 3 * MAX_LREM_DEPTH
 UNWANTED = JobSelector(queue="jobs", task="unwanted")
@@ -102,9 +103,9 @@ def test_a_killed_move_loses_and_doubles_nothing_and_can_be_repeated(
 
     def kill_half_way(changed):
         if changed > COUNT // 6:
-            monkeypatch.setattr(store, "run_script", refuse)
+            monkeypatch.setattr(jobs.store, "run_script", refuse)
 
-    with pytest.raises(ConnectionLost):
+    with pytest.raises(StrategiesError, match="Redis is unreachable"):
         jobs.move(UNWANTED, "other", create=True, on_progress=kill_half_way)
     monkeypatch.undo()
     left, moved = list_numbers(jobs), list_numbers(jobs, "other")

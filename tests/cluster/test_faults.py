@@ -318,7 +318,7 @@ def test_the_remote_limit_command_goes_on_after_a_partition_has_failed(
     client = cluster.get_primary("a").client
     client.execute_command("ACL SETUSER", "default", "-@scripting")
     try:
-        arguments = {"name": "work", "to": 7}
+        arguments = {"task": "work", "to": 7}
         [reply] = app.control.broadcast("limit", arguments, [worker.name], reply=True, timeout=10)
     finally:
         client.execute_command("ACL SETUSER", "default", "+@scripting")

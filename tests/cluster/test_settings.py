@@ -143,9 +143,9 @@ def test_looking_up_a_route_adds_no_queue_and_survives_a_router_that_needs_argum
 def test_a_single_server_shows_no_partitions(app, send, command):
     send("a")
     assert not any(
-        "partition" in command(line) for line in ("status", "status --json", "jobs list --json")
+        "partition" in command(line) for line in ("status", "status --json", "jobs list")
     )
-    assert len(json.loads(command("jobs list --json"))["jobs"]) == 1
+    assert [job["partition"] for job in json.loads(command("jobs list --json"))["jobs"]] == [None]
     assert not [each for each in MetricsCollector(app, 1).collect() if "partition" in each.name]
 
 

@@ -217,7 +217,7 @@ def test_the_remote_limit_command_reaches_a_partition_without_workers(
 ):
     map_queues(jobs="a", reports="b")
     worker = start(pool="solo")
-    arguments = {"name": "limited", "to": 7}
+    arguments = {"task": "limited", "to": 7}
     app.control.broadcast("limit", arguments, [worker.name], reply=True, timeout=10)
     assert cluster.get_primary("b").client.exists("{b}:strategies:overrides")
 
