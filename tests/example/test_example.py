@@ -87,7 +87,7 @@ def test_example_runs_in_a_fresh_clone_without_redis_or_conda(tmp_path):
     )
     assert result.returncode == 0, result.stderr
     assert "redis-server with apt-get" in result.stderr
-    assert read_documented_output() in result.stdout
+    assert read_documented_output("README.md") in result.stdout
 
 
 def test_error_lists_every_source_of_redis_that_failed(tmp_path, monkeypatch):

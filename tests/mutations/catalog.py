@@ -143,7 +143,7 @@ MUTATIONS = {
     ),
     "failure-stops-no-sequence": Mutation(
         "broker/lua/failed/_failed_jobs.lua",
-        "subqueues.stop_sequence(queue, letter.priority, letter.stops, entry_id)",
+        "subqueues.stop_sequence(queue, record.priority, record.stops, entry_id)",
     ),
     "slot-skips-early-ack": Mutation(
         "execution/delivery.py",
