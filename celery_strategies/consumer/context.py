@@ -109,14 +109,17 @@ class WorkerContext(SlotContext):
         self.store.connection.retry_stale = True
         self.store.connection.redirect_timeout = REPLY_TIMEOUT
         self._next_heartbeat = 0.0
+        # Kombu has credential providers from version 5.6 on.
+        self._has_credential_provider = any(
+            getattr(server, "credential_provider", None) for server in self.broker.servers
+        )
         self.sidecar = self._start_sidecar()
         self.supervise_sidecar()
 
     def _start_sidecar(self) -> SidecarProcess:
         """Start the sidecar. If the broker has a credential provider, the sidecar gets a relay to this process."""
         servers, credentials_fd = list(self.broker.servers), None
-        # Kombu has credential providers from version 5.6 on.
-        if any(getattr(server, "credential_provider", None) for server in servers):
+        if self._has_credential_provider:
             servers = [server.clone(credential_provider=None) for server in servers]
             credentials_fd = create_anonymous_file()
             relay = CredentialRelay(self.table.worker, credentials_fd)
@@ -138,7 +141,9 @@ class WorkerContext(SlotContext):
         self.sidecar.supervise()
         worker = self.table.worker
         if worker.sidecar_started or worker.stopped:
-            self.store.connection.close_if_idle(IDLE_TIMEOUT)
+            # To connect again, supervision would have to wait for the provider.
+            if not self._has_credential_provider:
+                self.store.connection.close_if_idle(IDLE_TIMEOUT)
             return
         if self.table.has_idle_slot():
             self.slot_wakeup.notify()
