@@ -238,7 +238,7 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "celery#9082, #5641",
         "A job that always kills its process does not block the queue.",
-        "tests/faults/test_kills.py::test_a_message_that_kills_its_processes_becomes_a_dead_letter_and_can_be_retried",
+        "tests/faults/test_kills.py::test_a_message_that_kills_its_processes_becomes_a_failed_job_and_can_be_retried",
         "tests/broker/test_order.py::test_a_job_that_crashes_forever_moves_behind_the_backlog",
     ),
     (
@@ -313,7 +313,7 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "celery#4308, #7975",
         "A malformed message stops no worker, and is kept if it cannot run.",
-        "tests/worker/test_jobs.py::test_a_bad_message_becomes_a_dead_letter_and_the_next_job_runs",
+        "tests/worker/test_jobs.py::test_a_bad_message_becomes_a_failed_job_and_the_next_job_runs",
         "tests/worker/test_jobs.py::test_task_protocol_1_is_supported",
         "tests/worker/test_routing.py::test_a_message_without_a_delivery_tag_runs",
         "tests/broker/test_odd_input.py::test_an_invalid_weight_stops_neither_its_tenant_nor_another",
