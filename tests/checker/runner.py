@@ -29,6 +29,7 @@ PERMANENT_KEYS = (
 )
 #: The keys that may expire later than ``MAX_TTL``: statistics, and records whose number does not follow the traffic.
 LASTING_KEYS = (
+    r"unacked_mutex|"  # Kombu's lock stays for five minutes if the reply to its SET is lost.
     r"strategies:(revision|clock|usage_queues|"
     r"(usage_report_number|unknown_since|crashes|requeued):.*|"
     r"limit:(queue:\w+|task:[^[]+)|"

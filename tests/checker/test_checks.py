@@ -365,10 +365,12 @@ def test_a_debounced_job_waits_and_has_the_last_arguments(start, call):
 
 
 @pytest.mark.parametrize("key", ["a", "b"])
-def test_a_debounced_job_is_discarded_only_for_a_later_one_of_its_key(key):
-    history = Builder().publish("a", result="REVOKED", task="debounced", key="a", call=1)
-    history.publish("b", task="debounced", key=key, call=2).run("b", 0.6, 1)
-    expect(history, "G1 result", unless=key == "a")
+@pytest.mark.parametrize(("first_call", "last_call"), [(3, 3), (1, 3), (1, 1)])
+def test_a_debounced_job_is_discarded_only_for_a_later_call_of_its_key(key, first_call, last_call):
+    history = Builder().publish("a", result="REVOKED", task="debounced", key="a", call=2)
+    history.publish("b", task="debounced", key=key, call=first_call)
+    history.run("b", 0.6, 1, fields={"call": last_call})
+    expect(history, "G1 result", unless=key == "a" and last_call > 2)
 
 
 @pytest.mark.parametrize("key", ["a", "b"])

@@ -86,7 +86,12 @@ def _is_result_justified(history: History, job: Job) -> bool:
         case ["SUCCESS"] | ["FAILURE", "PlannedError" | "ExpectedError"] if not job.members or runs:
             return is_complete
         case ["REVOKED", *_] if job.task == "debounced":
-            later = (run.job for run in history.runs if run.job.call > job.call)
+            # An earlier job may have started with the arguments of a later call.
+            later = (
+                history.jobs[start.job]
+                for start in history.select("start")
+                if (start.fields or {}).get("call", 0) > job.call
+            )
             return any((other.task, other.key) == (job.task, job.key) for other in later)
         case ["REVOKED", *_] if job.operation == "cancel":
             return True
