@@ -112,7 +112,7 @@ MUTATIONS = {
     "scan-miscounts-backlog": Mutation(
         "broker/lua/admin/rewind_scan.lua", "subqueues.adjust_size(queue, -moved)"
     ),
-    "failed job-keeps-unique-key": Mutation(
+    "failed-job-keeps-unique-key": Mutation(
         "broker/lua/failed/_failed_jobs.lua", "unique.finish(reservation, true)"
     ),
     "old-job-frees-newer-key": Mutation(
