@@ -66,9 +66,14 @@ class SlotsStep(bootsteps.StartStopStep):
 
     def create(self, consumer: Consumer) -> None:
         """Replace the task consumer. Make remote control reconnect promptly, also in a green worker."""
-        consumer.blueprint.start = reconnect_on_temporary_errors()(consumer.blueprint.start)
-        ensure_connected = consumer.ensure_connected
+        start_steps, ensure_connected = consumer.blueprint.start, consumer.ensure_connected
         self.restorer = StateRestorer(consumer, self._restore_revokes)
+
+        @reconnect_on_temporary_errors()
+        def start_without_connection(consumer: Consumer) -> None:
+            """Forget a lost connection, which Celery 5.4 keeps. Its successor would look like an additional one."""
+            consumer.connection = None
+            start_steps(consumer)
 
         def connect_and_select(connection: Connection) -> Connection:
             """Let Kombu choose a server of the failover list, and make the slots and the sidecar follow."""
@@ -87,6 +92,7 @@ class SlotsStep(bootsteps.StartStopStep):
                 self.restorer.on_consumer_connect()
             return allow_declarations_when_full(connection)
 
+        consumer.blueprint.start = start_without_connection
         consumer.ensure_connected = connect_and_select
         upstream.call_after(consumer, "on_ready", partial(self._release_slots, consumer))
         warn_about_hidden_commands()
