@@ -79,6 +79,8 @@ class Waker:
         if queues == self._queues and (self.connection or not queues or now < self._connect_at):
             return
         self.disconnect()
+        # Until Redis has noticed that the connection is closed, it could give a new marker to it.
+        context.store.ping()
         previous, self._queues = self._queues, queues
         context.store.set_markers(dict.fromkeys([*previous, *queues], Marker.WATCH))
         if queues:
