@@ -7,6 +7,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
 
+import pytest
+from celery import VERSION
+
 from tests.faults.conftest import wait_until_done
 from tests.faults.test_kills import get_failure_reasons
 from tests.support.waiting import wait_until
@@ -57,6 +60,7 @@ def test_a_scheduled_job_runs_once_when_due_after_a_restart_of_redis(
     assert not broker.client.exists(SCHEDULED)
 
 
+@pytest.mark.skipif(VERSION < (5, 5), reason="Celery ignores SIGQUIT during a warm shutdown")
 def test_scheduled_jobs_survive_a_warm_shutdown_that_turns_cold(redis, start_worker, send, log):
     worker = start_worker()
     names = [str(n) for n in range(20)]
@@ -64,6 +68,7 @@ def test_scheduled_jobs_survive_a_warm_shutdown_that_turns_cold(redis, start_wor
     send("running", "jobs", "work", 100)
     wait_until(lambda: "running" in log.read(), "the slot is busy")
     worker.begin_shutdown(signal.SIGTERM)
+    worker.wait_for_line("Waiting for the running jobs")
     worker.end(signal.SIGQUIT)
     start_worker()
     assert sorted(log.wait(21)) == sorted([*names, "running"])
