@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import psutil
 import pytest
+from redis import ConnectionError as RedisConnectionError
 
 from tests.faults.conftest import wait_until_done
 from tests.support.waiting import wait_until
@@ -168,10 +171,12 @@ def test_a_running_job_ends_once_after_a_manual_sentinel_failover(
     before = {each["id"] for each in primary.client.client_list("normal")}
     watcher.client.sentinel_failover("jobs")
     wait_until(lambda: "+switch-master" in watcher.log(), "the replica has taken over")
-    wait_until(
-        lambda: before.isdisjoint(each["id"] for each in primary.client.client_list()),
-        "the old primary's clients are disconnected",
-    )
+
+    def are_disconnected():
+        with suppress(RedisConnectionError):  # This client is disconnected too.
+            return before.isdisjoint(each["id"] for each in primary.client.client_list())
+
+    wait_until(are_disconnected, "the old primary's clients are disconnected")
     redis.client.set("gate", 1)
     send("next")
     assert log.wait(3) == ["running", "running done", "next"]
