@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from functools import partial
 
 import pytest
@@ -200,6 +201,30 @@ def test_a_disconnected_worker_keeps_its_job_while_its_lease_lasts(
     assert log.wait(2) == ["pay", "next"]
 
 
+@pytest.mark.parametrize("fault", ["cut", "silent"])
+def test_the_default_lease_outlasts_an_outage_of_five_seconds_but_not_a_long_one(
+    broker, proxy, start, send, log, fault
+):
+    worker = start(broker_url=proxy.url)
+    send("pay", "jobs", "late", 600)
+    log.wait(1)
+    [worker_id] = broker.client.zrange("strategies:workers", 0, -1)
+    get_lease_end = partial(broker.client.zscore, "strategies:workers", worker_id)
+    start()
+
+    proxy.set_mode(fault)
+    time.sleep(5)
+    lease_end = get_lease_end()
+    proxy.set_mode("healthy")
+    wait_until(lambda: (get_lease_end() or 0) > lease_end + 10_000, "the old lease has run out")
+    assert log.read() == ["pay"]
+
+    proxy.set_mode(fault)
+    assert log.wait(2) == ["pay", "pay"]
+    proxy.set_mode("healthy")
+    worker.wait_for_line("This worker lost its lease")
+
+
 def test_a_suspended_worker_loses_its_lease_and_names_its_jobs_when_resumed(app, start, log):
     app.conf.update(strategies_single_active_consumer=["jobs"], strategies_stale_after=3)
     frozen = start()
@@ -344,8 +369,8 @@ def test_only_the_job_that_dies_as_the_sole_suspect_is_poison(redis, app, start,
         start(pool="threads", slots=3, wait=False).wait()
     start(pool="threads", slots=3)
     wait_until(lambda: {"a done", "b done"} <= set(log.read()), "the innocent jobs finish")
-    [(_, letter)] = redis.client.xrange("strategies:{jobs}:dead")
-    assert jobs["poison"].id in letter["message"]
+    [(_, failed_job)] = redis.client.xrange("strategies:{jobs}:dead")
+    assert jobs["poison"].id in failed_job["message"]
 
 
 def test_an_unknown_task_waits_for_a_worker_that_knows_it(redis, app, start_worker, start, log):
