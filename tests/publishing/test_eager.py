@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from celery import Celery, chord, group
 
-from celery_strategies import FairShareError, ImproperlyConfigured, current_tenant, tenant
+from celery_strategies import (
+    FairShareError,
+    ImproperlyConfigured,
+    checkpointed,
+    current_tenant,
+    limit,
+    tenant,
+)
 
 
 @pytest.fixture
@@ -122,3 +131,22 @@ def test_chunks_have_the_tenant_of_their_calls(work, seen):
     work.starmap([("acme",)] * 2).delay()
     work.chunks([("bolt",), ("coil",)], 1).apply_async()
     assert seen == ["acme", "acme", "bolt", "coil"]
+
+
+def test_a_job_ignores_its_limits_and_runs_through_its_checkpoints(app, seen):
+    @app.task(shared=False, resumable=True)
+    @limit(to=1, rate="1/d")
+    def count(org):
+        seen.extend(checkpointed(range(2)))
+
+    count.delay("acme")
+    count.delay("acme")
+    assert seen == [0, 1, 0, 1]
+
+
+def test_the_result_of_an_async_task_is_a_coroutine_to_await(app):
+    @app.task(shared=False)
+    async def greet():
+        return "hello"
+
+    assert asyncio.run(greet.delay().get()) == "hello"
