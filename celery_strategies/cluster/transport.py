@@ -183,9 +183,8 @@ class Channel(_KombuChannel):
                 )
             if not is_member:
                 reason = f"{connection.address} no longer belongs to a shard"
-                logger.warning(
-                    "Reconnecting, because %s", reason
-                )  # Celery logs only the error's type.
+                # Celery logs only the error's type.
+                logger.warning("Reconnecting, because %s", reason)
                 raise redis.ConnectionError(reason)
 
     # Connections

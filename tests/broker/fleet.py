@@ -209,10 +209,14 @@ class Fleet:
 
     def retry_failed_jobs(self, queue: str = "jobs") -> int:
         """Move all failed jobs to the back of their queue, and return their number."""
-        letters = [
-            letter for batch in MessageReader(self.store).iter_failed(queue) for letter in batch
+        failed_jobs = [
+            failed_job
+            for batch in MessageReader(self.store).iter_failed(queue)
+            for failed_job in batch
         ]
-        return self.apply(queue, [Edit(each, each.raw, queue, each.priority) for each in letters])
+        return self.apply(
+            queue, [Edit(each, each.raw, queue, each.priority) for each in failed_jobs]
+        )
 
     def apply(self, queue: str, edits: Iterable[Edit]) -> int:
         """Apply edits, and return the number of jobs changed."""

@@ -23,13 +23,13 @@ def fail(fleet: Fleet, jobs: str, traceback: str = "", queue: str = "jobs") -> N
 
 def get_kept(fleet: Fleet, queue: str = "jobs") -> tuple[str, int]:
     """Return the names of the kept jobs, and the number dropped."""
-    letters = fleet.client.xrange(fleet.store.keys.dead(queue))
-    names = [get_name(letter["message"]) for _, letter in letters]
+    failed_jobs = fleet.client.xrange(fleet.store.keys.dead(queue))
+    names = [get_name(failed_job["message"]) for _, failed_job in failed_jobs]
     return " ".join(names), int(fleet.client.hget(fleet.store.keys.state(queue), "evicted") or 0)
 
 
-def measure_letters(fleet: Fleet) -> int:
-    """Return the memory that Redis reports for the letters of all queues."""
+def measure_failed_jobs(fleet: Fleet) -> int:
+    """Return the memory that Redis reports for the failed jobs of all queues."""
     keys = (key for key in fleet.all_keys() if key.endswith((":dead", ":evictable")))
     return sum(fleet.client.memory_usage(key, samples=0) for key in keys)
 
@@ -107,7 +107,7 @@ def test_all_queues_share_a_tenth_of_maxmemory(small_fleet: Fleet, count, size):
     for number in range(5):
         fail(small_fleet, f"a*{count}", "x" * size, f"q{number}")
     assert get_failed_budget(small_fleet.store, Retention()) == 800_000
-    assert 500_000 < measure_letters(small_fleet) <= 800_000
+    assert 500_000 < measure_failed_jobs(small_fleet) <= 800_000
 
 
 def test_a_server_that_hides_its_size_is_taken_to_be_small(start_redis):
@@ -144,7 +144,7 @@ def give_up(fleet: Fleet, size: int, started: bool = False) -> None:
 
 
 @pytest.mark.parametrize("started", [False, True])
-def test_no_letter_is_dropped_before_a_slot_has_got_it_for_the_failure_path(
+def test_no_failed_job_is_dropped_before_a_slot_has_got_it_for_the_failure_path(
     small_fleet: Fleet, started
 ):
     for _ in range(20):
@@ -159,18 +159,18 @@ def test_no_letter_is_dropped_before_a_slot_has_got_it_for_the_failure_path(
 def test_other_failed_jobs_have_a_budget_of_their_own(small_fleet: Fleet, started):
     fail(small_fleet, "b*1")
 
-    def add_letter(size):
+    def add_failed_job(size):
         give_up(small_fleet, size, started)
         failure = small_fleet.store.claim_failure(["jobs"], 3_600_000)
         if not started:
             small_fleet.store.confirm_failure(failure)
 
     for _ in range(20):
-        add_letter(60_000)
+        add_failed_job(60_000)
     latest = " ".join(f"a{n}" for n in range(11, 21))
     assert get_kept(small_fleet) == (f"b1 {latest}", 10)
     # Its copies in Redis 6.2 make the server nearly full for a moment, which may cost b1 its place.
-    add_letter(700_000)
+    add_failed_job(700_000)
     assert get_kept(small_fleet) in [(f"b1 {latest}", 11), (latest, 12)]
     [problem] = small_fleet.client.zrange("strategies:problems", 0, -1)
     assert "failed jobs of queue jobs" in problem

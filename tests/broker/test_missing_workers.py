@@ -65,8 +65,8 @@ def test_a_job_that_outlasts_the_grace_period_succeeds_if_its_worker_is_back(fle
 
 def test_a_late_failure_is_kept_with_its_own_reason(fleet, tag):
     assert fleet.store.keep_failed(tag, RaisedError("ValueError", "no", ""))
-    [(_, letter)] = fleet.client.xrange(KEYS.dead("jobs"))
-    assert letter["error"] == "ValueError"
+    [(_, failed_job)] = fleet.client.xrange(KEYS.dead("jobs"))
+    assert failed_job["error"] == "ValueError"
 
 
 def test_a_worker_that_is_missing_again_gets_a_new_grace_period(fleet, clock, tag):

@@ -401,11 +401,11 @@ class RandomRun(LongJobSimulation):
 
     def retry_failed_job(self) -> None:
         queue = self.draw_queue()
-        for letter in next(MessageReader(self.store).iter_failed(queue), [])[:1]:
-            job, counts = self.model.jobs[get_name(letter.raw)], list[int]()
+        for failed_job in next(MessageReader(self.store).iter_failed(queue), [])[:1]:
+            job, counts = self.model.jobs[get_name(failed_job.raw)], list[int]()
             self.log("retry failed job", job)
             for _ in range(2):
-                edit = Edit(letter, letter.raw, queue, letter.priority)
+                edit = Edit(failed_job, failed_job.raw, queue, failed_job.priority)
                 QueueEditor(self.store, queue, counts.append).apply([edit])
             assert counts == [1, 0]
             # The scripts may put a Celery retry at the front of its sequence.

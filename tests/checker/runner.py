@@ -164,10 +164,10 @@ def _record_final_state(workload: Workload) -> None:
         if cluster.backend.client.exists(f"celery-task-meta-{job_id}"):
             journal.record("forbidden", job=job_id, text="stored a result")
     for job in Client(cluster.app).list_jobs(JobSelector(states=["failed"]), limit=None).jobs:
-        letter = job.stored
-        assert isinstance(letter, FailedMessage)
-        kind: EventKind = "failed" if letter.error else "aborted"
-        journal.record(kind, job.since or 0, job=job.id, text=letter.error or letter.reason)
+        failed_job = job.stored
+        assert isinstance(failed_job, FailedMessage)
+        kind: EventKind = "failed" if failed_job.error else "aborted"
+        journal.record(kind, job.since or 0, job=job.id, text=failed_job.error or failed_job.reason)
     for queue in _take_snapshot(cluster).queues.values():
         for tenant, usage in (queue.usage_counters.tenants or {None: Usage()}).items():
             figures = {"tenant": tenant, "starts": usage.starts, "slot_seconds": usage.slot_seconds}

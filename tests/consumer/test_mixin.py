@@ -208,8 +208,8 @@ def test_a_message_that_is_not_kombus_becomes_a_failed_job(redis, publish, run_p
     publish("a", "1")
     run_program()
     assert log.read() == ["a:1"]
-    [(_, letter)] = redis.client.xrange("strategies:{a}:dead")
-    assert letter["reason"] == "not a Kombu message: KeyError('body')"
+    [(_, failed_job)] = redis.client.xrange("strategies:{a}:dead")
+    assert failed_job["reason"] == "not a Kombu message: KeyError('body')"
 
 
 def test_a_fanout_exchange_is_refused(redis):

@@ -18,7 +18,7 @@ ALL_EARLY = {"task_annotations": {"*": {"acks_late": False}}}
 
 
 def get_failure_reasons(redis):
-    return [letter["reason"] for _, letter in redis.client.xrange("strategies:{jobs}:dead")]
+    return [failed_job["reason"] for _, failed_job in redis.client.xrange("strategies:{jobs}:dead")]
 
 
 # A child

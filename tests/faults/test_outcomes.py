@@ -70,8 +70,8 @@ def test_a_message_that_names_no_task_is_kept(redis, app, start, send, log):
     send("next")
     start()
     assert log.wait(1) == ["next"]
-    [(_, letter)] = redis.client.xrange("strategies:{jobs}:dead")
-    assert letter["reason"] == "not a task message"
+    [(_, failed_job)] = redis.client.xrange("strategies:{jobs}:dead")
+    assert failed_job["reason"] == "not a task message"
 
 
 @pytest.mark.parametrize("protocol", [1, 2])

@@ -200,9 +200,8 @@ class Worker:
         """Return whether the worker replies, or None if the broker is unusable."""
         # A ping that is sent too early costs the whole timeout, but a busy machine needs a long one.
         timeout, self._ping_timeout = self._ping_timeout, min(2 * self._ping_timeout, 2)
-        names = re.findall(r" (\S+) ready\.\n", self.log())[
-            -1:
-        ]  # An option may have changed the name.
+        # An option may have changed the name.
+        names = re.findall(r" (\S+) ready\.\n", self.log())[-1:]
         with Celery(set_as_current=False) as app:
             app.conf.update(self._settings)
             try:

@@ -122,9 +122,11 @@ def test_a_bad_message_becomes_a_failed_job_and_the_next_job_runs(redis, send, l
         redis.client.lpush("jobs", bad)
     send("next")
     assert log.wait(1) == ["next"]
-    dead = redis.client.xrange("strategies:{jobs}:dead")
-    assert [letter["message"] for _, letter in dead] == list(INVALID_MESSAGES.values())
-    assert all(letter["reason"] for _, letter in dead)
+    failed_jobs = redis.client.xrange("strategies:{jobs}:dead")
+    assert [failed_job["message"] for _, failed_job in failed_jobs] == list(
+        INVALID_MESSAGES.values()
+    )
+    assert all(failed_job["reason"] for _, failed_job in failed_jobs)
 
 
 @pytest.mark.parametrize("headers", [None, [], {}])

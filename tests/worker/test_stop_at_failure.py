@@ -214,9 +214,9 @@ def test_a_job_whose_arguments_must_not_be_kept_stops_its_sequence_without_them(
     first.die()
     worker.run_for(clock, 35)
     assert ledger.run(worker) == ""
-    [(_, letter)] = redis.client.xrange("strategies:{jobs}:dead")
-    assert "hunter2" not in str(letter)
-    assert not json.loads(letter["message"])["body"]
+    [(_, failed_job)] = redis.client.xrange("strategies:{jobs}:dead")
+    assert "hunter2" not in str(failed_job)
+    assert not json.loads(failed_job["message"])["body"]
     jobs, selector = Client(app), JobSelector(ids=["a2"])
     assert jobs.get_job("a2").task == ("book" if how == "links" else "secret")
     assert jobs.retry(selector).skipped == {"kept without arguments": 1}

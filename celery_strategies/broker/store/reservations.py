@@ -309,9 +309,8 @@ class ReservationOperations(BaseStore):
 
     def claim_failure(self, queues: Iterable[str], claim_ms: int) -> Failure | None:
         """Claim a failed job that has not taken Celery's failure path. Each new claim lasts twice as long."""
-        now = (
-            time.time()
-        )  # Before the call, so that a slow reply cannot make the fetch seem later than it was.
+        # Before the call, so that a slow reply cannot make the fetch seem later than it was.
+        now = time.time()
         reply = self.run_script("claim_failure", now * 1000, claim_ms, *queues)
         if not reply:
             return None

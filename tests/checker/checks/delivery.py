@@ -147,12 +147,12 @@ def _find_possible_losses(history: History, job: Job, before: float) -> set[Loss
 
 def check_aborted_jobs(history: History) -> Iterator[Violation]:
     """A failed job needs evidence for its reason, and a poison job kills only a bounded number of processes."""
-    for letter in history.select("aborted"):
-        if not history.select("forge", letter.job) and not _is_letter_justified(
-            history, history.jobs[letter.job], letter.text, get_span(letter).start
+    for failed_job in history.select("aborted"):
+        if not history.select("forge", failed_job.job) and not _is_failed_job_justified(
+            history, history.jobs[failed_job.job], failed_job.text, get_span(failed_job).start
         ):
             yield Violation(
-                "G7 blame", f"{letter.job} is a failed job without cause", (letter.job,)
+                "G7 blame", f"{failed_job.job} is a failed job without cause", (failed_job.job,)
             )
     for job in (job for job in history.jobs.values() if job.behavior == "poison"):
         # A death during a shutdown counts against no job.
@@ -163,7 +163,7 @@ def check_aborted_jobs(history: History) -> Iterator[Violation]:
             yield Violation("G7 poison", f"{job.id} killed {len(runs)} processes", (job.id,))
 
 
-def _is_letter_justified(history: History, job: Job, reason: str, time: float) -> bool:
+def _is_failed_job_justified(history: History, job: Job, reason: str, time: float) -> bool:
     losses, published_at = (
         _find_possible_losses(history, job, time),
         history.published[job.id].start,
