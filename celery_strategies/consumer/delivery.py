@@ -32,11 +32,11 @@ from celery_strategies.consumer.outcomes import (
     Failed,
     Finished,
     Outcome,
-    Postponed,
     Requeued,
     Scheduled,
     Throttled,
     Yielded,
+    postpone,
 )
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.ipc.table import Phase
@@ -96,7 +96,7 @@ class Delivery:
         if not has_headers:  # Kombu's own recovery would delete such a message.
             with self.slot.stores.acquire() as store:
                 store.replace_reserved_message(reservation.tag, reservation.queue, envelope)
-        return Postponed.by(SUSPECT_DELAY) if self._must_run_alone() else None
+        return postpone(SUSPECT_DELAY) if self._must_run_alone() else None
 
     def _must_run_alone(self) -> bool:
         """Return whether the job is suspected of crashing workers, and this worker already runs such a job."""

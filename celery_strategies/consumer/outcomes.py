@@ -51,13 +51,9 @@ class Scheduled(Outcome):
     placement: Placement
 
 
-class Postponed(Scheduled):
-    """This worker cannot run the job now, but another may."""
-
-    @classmethod
-    def by(cls, delay: float) -> Postponed:
-        """Offer the job to all workers again after about *delay* seconds, without losing its order."""
-        return cls(time.time() + delay * random.uniform(0.5, 1.5), Placement.KEEP_POSITION)
+def postpone(delay: float) -> Scheduled:
+    """Offer a job that this worker cannot run now to all workers after about *delay* seconds, in its old position."""
+    return Scheduled(time.time() + delay * random.uniform(0.5, 1.5), Placement.KEEP_POSITION)
 
 
 @dataclass

@@ -29,9 +29,9 @@ from celery_strategies.consumer.outcomes import (
     Aborted,
     Discarded,
     Outcome,
-    Postponed,
     Scheduled,
     Throttled,
+    postpone,
 )
 from celery_strategies.errors import LimitError
 from celery_strategies.execution.delivery import TaskDelivery
@@ -107,7 +107,7 @@ def wait_for_eta(delivery: TaskDelivery, call: Call) -> Outcome | None:
 def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | None:
     """Acquire all of a job's task limits, or throttle it. The pause of a task is a limit without capacity."""
     if call.get_limits:
-        args, kwargs = get_arguments(delivery.message)
+        args, kwargs = get_arguments(delivery.message.payload)
         header = delivery.envelope["headers"].get(delivery.context.settings.fair_key_header)
         try:
             delivery.limits = call.get_limits(args, kwargs, parse_tenant_name(header))
@@ -186,7 +186,7 @@ def wait_for_other_worker(delivery: TaskDelivery, call: Call) -> Outcome | None:
     if delivery.reservation.fencing_token:  # No other worker could fetch the job.
         slot.call_with_retry(lambda store: store.release_locks(context.worker_id, [queue]))
     delay = min(MIN_UNKNOWN_TASK_DELAY + waited_ms / 10_000, MAX_UNKNOWN_TASK_DELAY)
-    return Postponed.by(delay)
+    return postpone(delay)
 
 
 def _get_pause(delivery: TaskDelivery, call: Call) -> list[TaskLimit]:

@@ -253,9 +253,8 @@ class TaskDelivery(Delivery):
         self.start_run(self.eta or 0)
         request.on_accepted(self.pid, time.monotonic())
         if self.is_acked and task.acks_late and not self.ack_early():
-            self.settle(
-                Lost()
-            )  # A custom request class has acked. The job has been announced, and runs.
+            # A custom request class has acked. The job has been announced, and runs.
+            self.settle(Lost())
         return None
 
     def _start_time_limits(self) -> None:
@@ -402,9 +401,8 @@ class TaskDelivery(Delivery):
         """Return the outcome after Celery's own code, or the result backend, has raised."""
         has_started = self.started_at is not None
         if self.has_retried:
-            return (
-                Finished()
-            )  # The retry continues the job. Keeping it would also report it as failed.
+            # The retry continues the job. Keeping it would also report it as failed.
+            return Finished()
         if isinstance(error, MemoryError) and has_started and not self.is_acked:
             return Requeued(RequeueReason.CRASHED)  # Celery leaves the message to be redelivered.
         prefix = "cannot record the outcome: " if has_started else ""

@@ -242,9 +242,8 @@ def _find_result_owner(
     if done_at is None:
         return None
     tolerance = CLOCK_TOLERANCE
-    if (
-        done_at.tzinfo is None
-    ):  # Celery's own backends mean UTC, but a database may have converted it.
+    if done_at.tzinfo is None:
+        # Celery's own backends mean UTC, but a database may have converted it.
         done_at, tolerance = done_at.replace(tzinfo=timezone.utc), tolerance + ZONE_TOLERANCE
     if done_at.timestamp() >= failure.fetched_at:
         return "this job"

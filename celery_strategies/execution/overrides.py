@@ -13,11 +13,10 @@ from celery import Celery, signals
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, LAST_ERROR_PROPERTY
 from celery_strategies.broker.models import Checkpoint, with_sequence_header
-from celery_strategies.consumer.delivery import build_message
 from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
-from celery_strategies.execution.failures import describe_retry
+from celery_strategies.execution.failures import decode_again, describe_retry
 from celery_strategies.execution.requests import get_arguments
 from celery_strategies.execution.shield import shielded
 from celery_strategies.execution.tasks import get_retry_cause
@@ -77,9 +76,7 @@ def _has_same_arguments(
     delivery: TaskDelivery, args: Any = (), kwargs: Any = None, *_: object, **__: object
 ) -> bool:
     """Return whether a retry has the arguments in its job's message. The task may have changed its own copy."""
-    message = build_message(delivery.envelope, None)
-    message.accept = delivery.message.accept
-    own_args, own_kwargs = get_arguments(message)
+    own_args, own_kwargs = get_arguments(decode_again(delivery.message))
     try:
         return (list(args or ()), kwargs or {}) == (list(own_args), own_kwargs)
     except (TypeError, ValueError):  # The comparison of arrays, for example, has no truth value.

@@ -53,9 +53,8 @@ def get_task_fields(message: Message) -> Mapping[str, Any]:
     return {**message.payload, **message.headers} if is_hybrid(message) else message.headers
 
 
-def get_arguments(message: Message) -> tuple[Sequence[object], Mapping[str, object]]:
-    """Return the positional and keyword arguments of a task message, in any task protocol."""
-    body = message.payload
+def get_arguments(body: Any) -> tuple[Sequence[object], Mapping[str, object]]:
+    """Return the positional and keyword arguments in a decoded body, in any task protocol."""
     if isinstance(body, dict):
         return body.get("args", ()), body.get("kwargs", {})
     args, kwargs = body[:2]

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import cached_property, partial
-from types import MethodType
+from types import MethodType, SimpleNamespace
 from typing import Any, TypeAlias, cast
 
 from celery import Celery, Task
@@ -29,6 +29,7 @@ from celery.utils.log import get_logger
 from celery.worker import state
 from celery.worker.consumer import Consumer
 from celery.worker.request import Request
+from kombu.common import QoS
 from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
@@ -170,22 +171,6 @@ class ImmediateTimer:
         function(*args)
 
 
-class NullQoS:
-    """The consumer's prefetch counter. Slots do not prefetch."""
-
-    def increment_eventually(self, n: int = 1) -> None:
-        """Do nothing."""
-
-    def decrement_eventually(self, n: int = 1) -> None:
-        """Do nothing."""
-
-
-class ProcessController:
-    """The consumer's controller, through which Celery's strategy finds this process's revoked tasks."""
-
-    state = state
-
-
 class TaskRunner(Consumer):
     """Act as Celery's consumer and pool for the slots of one process.
 
@@ -211,8 +196,10 @@ class TaskRunner(Consumer):
         self.hub = None
         self.connection_errors = (ConnectionLost,)
         self.timer = ImmediateTimer()
-        self.qos = NullQoS()
-        self.controller = ProcessController()
+        self.qos = QoS(
+            lambda **_: None, 0
+        )  # Slots do not prefetch, and a count of 0 never changes.
+        self.controller = SimpleNamespace(state=state)  # Where Celery finds the revoked tasks.
         self.on_task_message: set[Callable[[Request], object]] = set()
         self.event_dispatcher: EventDispatcher | None = None
         self.disable_rate_limits = True  # Redis enforces rate limits, for all workers together.

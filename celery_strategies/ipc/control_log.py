@@ -10,7 +10,6 @@ from typing import NamedTuple, TypeAlias
 from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.ipc.files import decode_frames, encode_frame
 from celery_strategies.ipc.table import SlotTable
-from celery_strategies.system import create_anonymous_file
 
 #: The log is compacted whenever it has grown by this many bytes.
 COMPACTION_INTERVAL = 1 << 22
@@ -69,11 +68,11 @@ class ControlLog:
 
     Args:
         table: Holds the size of the log, so that checking for new commands needs no system call.
-        fd: The file of an existing log. By default a new log is created.
+        fd: The log's file.
     """
 
-    def __init__(self, table: SlotTable, fd: int | None = None) -> None:
-        self.fd = create_anonymous_file() if fd is None else fd
+    def __init__(self, table: SlotTable, fd: int) -> None:
+        self.fd = fd
         self._worker = table.worker
         self._offset = self._version = 0
         self._compact_at = COMPACTION_INTERVAL
@@ -139,7 +138,7 @@ class ControlLog:
 
 
 def _drop_superseded(commands: list[ControlCommand]) -> list[ControlCommand]:
-    """Keep only the last value of each setting. Applying one is slow, and Flower sends one every five seconds."""
+    """Keep only the last value of each setting. Applying one is slow, since it rebuilds every handler."""
     latest: dict[object, ControlCommand] = {}
     for position, command in enumerate(commands):
         if isinstance(command, UpdateTask):

@@ -10,7 +10,6 @@ from enum import IntEnum
 from typing import ClassVar, TypeAlias
 
 from celery_strategies.broker.models import DeliveryTag, JobStage
-from celery_strategies.system import create_anonymous_file
 
 #: In bytes.
 MAX_LABEL_SIZE, MAX_RUN_SIZE = 256, 1280
@@ -165,12 +164,10 @@ class SlotTable:
     Args:
         capacity: The largest number of slots.
         task_names: The tasks whose starts are counted.
-        fd: The table's file, which is empty for a new table. By default a new file is created.
+        fd: The table's file, which is empty for a new table.
     """
 
-    def __init__(
-        self, capacity: int, task_names: Iterable[str] = (), fd: int | None = None
-    ) -> None:
+    def __init__(self, capacity: int, task_names: Iterable[str], fd: int) -> None:
         """Map the table's file, growing it with zeros if it is too small. Existing contents are kept."""
         self.capacity = capacity
         self._task_columns = {name: column for column, name in enumerate(task_names)}
@@ -178,7 +175,7 @@ class SlotTable:
         phases_offset = slots_offset + ctypes.sizeof(SlotState) * capacity
         counts_offset = phases_offset + 8 * (capacity // 8 + 1)
         size = counts_offset + 8 * capacity * len(self._task_columns)
-        self.fd = fd = create_anonymous_file() if fd is None else fd
+        self.fd = fd
         if os.fstat(fd).st_size < size:
             os.truncate(fd, size)
         memory = mmap.mmap(fd, size)

@@ -18,12 +18,12 @@ class WakeupPipe:
     one byte. On Linux the kernel wakes only one of several processes. Each process needs an instance of its own.
 
     Args:
-        fds: The read and write ends of an inherited pipe. By default a new pipe is created.
+        fds: The read and write ends of the pipe.
     """
 
-    def __init__(self, fds: tuple[int, int] | None = None) -> None:
-        """Attach to *fds* or create a pipe, and make both ends non-blocking."""
-        self.fds = self.reader, self.writer = fds or os.pipe()
+    def __init__(self, fds: tuple[int, int]) -> None:
+        """Attach to *fds*, and make both ends non-blocking."""
+        self.fds = self.reader, self.writer = fds
         for fd in self.fds:
             os.set_blocking(fd, False)
         self._poll_lock = threading.Lock()

@@ -1,6 +1,6 @@
 """The sidecar: a process beside each worker that does the periodic work, so that no job can delay that work.
 
-``main`` has the loop, which promotes, classifies and maintains by itself, and calls ``heartbeat``, ``waker`` and
-``recoverer`` for the other duties. ``process`` starts and supervises the sidecar from the worker's main process. Times
-are ``time.monotonic()`` seconds.
+``main`` has the loop, which promotes, classifies and maintains by itself, and calls ``heartbeat``, ``waker``,
+``recoverer`` and ``reporter`` for the other duties. ``process`` starts and supervises the sidecar from the worker's
+main process. Times are ``time.monotonic()`` seconds.
 """

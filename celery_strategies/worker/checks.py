@@ -37,10 +37,8 @@ class ChecksStep(bootsteps.StartStopStep):
 
     def _poll(self, consumer: Consumer) -> None:
         """Ask in a thread, because the replies take a second. Stock workers read only the default partition."""
-        context, poll = (
-            consumer.pool.context,
-            partial(poll_stock_workers, consumer.app, [consumer.hostname]),
-        )
+        context = consumer.pool.context
+        poll = partial(poll_stock_workers, consumer.app, [consumer.hostname])
         queues = [queue.name for queue, options in context.queues.items() if options.tenant_header]
         if (
             queues

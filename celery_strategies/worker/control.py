@@ -253,7 +253,7 @@ class ControlHandlers:
                 )
                 self._task_limits[name] = update
 
-    def _propagate_revoked(self, queues: Sequence[str] = ()) -> None:
+    def _propagate_revoked(self, queues: Sequence[str]) -> None:
         """Send newly revoked task ids to the slots. Store them until the scheduled jobs of *queues* are due.
 
         Redis keeps them for ``REVOKE_RETENTION`` beyond that. If that fails, the next call sends the ids again.

@@ -61,6 +61,8 @@ class SlotsStep(bootsteps.StartStopStep):
     timers: tuple[Entry, ...] = ()
     handlers: ControlHandlers | None = None
     restorer: StateRestorer
+    #: Celery's step for remote control, unless that is turned off.
+    _control: Control | None = None
     #: When the consumer has last connected, in ``time.monotonic()`` seconds.
     connected_at = 0.0
 
@@ -103,6 +105,7 @@ class SlotsStep(bootsteps.StartStopStep):
             if isinstance(step, Tasks):
                 step.start = partial(start_queue_declarer, step.start)
             elif isinstance(step, Control):
+                self._control = step
                 reply_over_own_connection(consumer, step.box.node)
                 if step.is_green:
                     step.box.loop = partial(
@@ -134,20 +137,13 @@ class SlotsStep(bootsteps.StartStopStep):
             check_before_waiting(consumer.connection, check_primary)
         else:
             periodic.append((LEASE_CHECK_INTERVAL, check_primary))
-        if len(pool.context.broker.servers) > 1 and not any(
-            isinstance(step, Control) for step in consumer.steps
-        ):
+        if control := self._control:
+            control.box.node.handlers = handlers
+            if control.is_green:
+                check_health = partial(check_pidbox_health, control.box.node, pool.context)
+                periodic.append((HEALTH_CHECK_INTERVAL, check_health))
+        elif len(pool.context.broker.servers) > 1:
             periodic.append((HEALTH_CHECK_INTERVAL, partial(fail_over_if_unreachable, consumer)))
-        for step in consumer.steps:
-            if isinstance(step, Control):
-                step.box.node.handlers = handlers
-                if step.is_green:
-                    periodic.append(
-                        (
-                            HEALTH_CHECK_INTERVAL,
-                            partial(check_pidbox_health, step.box.node, pool.context),
-                        )
-                    )
         autoscaler = consumer.controller.autoscaler
         # Without a hub, the autoscaler has its own thread. Two concurrent runs would both add the missing slots.
         if autoscaler is not None and consumer.hub is not None:

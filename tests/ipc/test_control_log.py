@@ -14,13 +14,14 @@ from celery_strategies.ipc.control_log import (
     SetEvents,
 )
 from celery_strategies.ipc.table import SlotTable
+from celery_strategies.system import create_anonymous_file
 
 
 def test_compaction_keeps_the_queues_the_latest_settings_and_the_newest_revokes(monkeypatch):
     monkeypatch.setattr(control_log, "COMPACTION_INTERVAL", 2000)
     monkeypatch.setattr(control_log, "MAX_REVOKED", 100)
-    table = SlotTable(1)
-    writer = ControlLog(table)
+    table = SlotTable(1, (), create_anonymous_file())
+    writer = ControlLog(table, create_anonymous_file())
     early, late = ControlLog(table, writer.fd), ControlLog(table, writer.fd)
     for name in "abc":
         writer.broadcast(AddQueue(QueueSpec(name), QueueOptions(), 0))

@@ -182,7 +182,7 @@ class Worker:
         with suppress(OSError):
             path, capacity = json.loads(self._table_file.read_text())
             with Path(path).open("r+b") as file:
-                return SlotTable(capacity, fd=file.fileno())
+                return SlotTable(capacity, (), file.fileno())
         return None
 
     def begin_shutdown(self, signum: int = signal.SIGTERM) -> None:

@@ -106,13 +106,13 @@ class SlotPool(BasePool, Generic[Handle]):
 
     @cached_property
     def runner(self) -> TaskRunner:
-        """The task runner of the current process."""
+        """The task runner of the slots in the main process."""
         runner_class = TaskRunner.extending(self.consumer_class)
         return runner_class(self.app, self.context, self.create_store_pool(), self.time_limits)
 
     def create_store_pool(self) -> StorePool:
-        """Return the connection pool for the slots of the current process."""
-        return StorePool(self.context.broker, 1)
+        """Return a connection pool with one connection for each slot of the main process, up to the pool's cap."""
+        return StorePool(self.context.broker, self.limit)
 
     # Supervision
 

@@ -15,7 +15,6 @@ from celery.worker import state
 
 from celery_strategies import patches
 from celery_strategies.broker.models import FailureCause, RequeueReason
-from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.outcomes import Aborted, Outcome, Requeued
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import upstream
@@ -34,10 +33,6 @@ class ThreadPool(SlotPool[TaskConsumer]):
 
     signal_safe = False
     delivery_class = TaskDelivery
-
-    def create_store_pool(self) -> StorePool:
-        """Return a connection pool with one connection for each slot, up to the pool's cap."""
-        return StorePool(self.context.broker, self.limit)
 
     def start_slot(self, index: int) -> TaskConsumer:
         """Run the slot with this index in a new daemon thread."""
