@@ -77,6 +77,14 @@ def test_a_limits_mismatch_is_reported(doctor, make_worker, app):
     }
 
 
+def test_a_worker_without_fair_share_is_not_expected_to_have_tenant_limits(
+    doctor, make_worker, app
+):
+    make_worker()
+    app.conf.update(strategies_fair_share=True, strategies_limits={"tenants": {"*": {"to": 2}}})
+    assert set(doctor(exit_code=0)) == {"fair share"}
+
+
 def test_jobs_without_a_tenant_are_reported(doctor, send, fake_worker, store):
     store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
     send("a b c")

@@ -224,6 +224,7 @@ def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
         message = f"the workers of {queue.name} do not use fair share, but this app enables it"
         hint = "once the queue has no stock workers, restart them with the same settings and no --without-fair-share"
         yield Finding.warning("fair share", message, hint)
+        settings = replace(settings, without_fair_share=True)  # Such workers have no tenant limits.
     expected = build_queue_options(kombu.Queue(queue.name), settings)
     if queue.consumers and _normalize_limits(expected) != _normalize_limits(queue.options):
         message = f"the workers of {queue.name} and this app have different strategies_limits"
