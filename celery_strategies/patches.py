@@ -8,14 +8,14 @@ Registered through extension points:
 * on import: the pool alias, the URL schemes and a ``worker_init`` receiver (:func:`install`);
 * in ``celery worker``, for an app that uses the package: five options (:func:`add_worker_options`);
 * in our workers, receivers of ``task_failure`` and ``worker_shutting_down``; in a stock worker with unique tasks or
-  tenants, receivers of ``task_received``.
+  tenants, receivers of ``task_received``; in one with priority levels, a bootstep.
 
 Overridden on single objects, which other apps do not see:
 
 * a worker's app and result backends (``execution/overrides.py``, ``worker/pools/offload.py``), and its tasks
   (``execution/tasks.py``, ``execution/coroutines.py``);
 * the worker, its consumer, and the handlers of its remote control (``worker/boot.py``, ``worker/slots.py``);
-* a stock worker's request (``worker/recorder.py``);
+* a stock worker's request (``worker/recorder.py``) and channel (``worker/selection.py``);
 * a producer and its channel, during one publish (``upstream.py``).
 
 A forked child also resets inherited state (:func:`reset_after_fork`). The mocks in ``testing/`` last for one test.

@@ -1,4 +1,4 @@
-"""The private Celery and Kombu APIs that publishing and the admin API depend on.
+"""The private Celery and Kombu APIs that publishing, stock workers and the admin API depend on.
 
 They are collected here so that an upstream change affects one module.
 ``tests/publishing/test_upstream.py`` checks each of them.
@@ -7,7 +7,7 @@ They are collected here so that an upstream change affects one module.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeAlias
 
@@ -73,6 +73,22 @@ def override_priority_steps(
 
     with override_item(vars(producer), "_publish", publish_with_steps):
         yield
+
+
+def consume_priorities(channel: Any, priorities: Iterable[int]) -> None:
+    """Make a Redis channel also fetch from the lists of these priorities. Other transports are unaffected.
+
+    The channel still restores messages to the lists of its own steps, which every worker consumes.
+    """
+    if not hasattr(channel, "_brpop_start"):
+        return
+    start, steps = channel._brpop_start, sorted({*channel.priority_steps, *priorities})
+
+    def start_with_steps(*args: object, **kwargs: object) -> object:
+        with override_item(vars(channel), "priority_steps", steps):
+            return start(*args, **kwargs)
+
+    channel._brpop_start = start_with_steps
 
 
 def get_destination(channel: Any, queue: str, envelope: dict[str, Any]) -> tuple[str, int]:

@@ -7,8 +7,9 @@ replace the function in a later receiver of ``worker_init``.
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
-from celery import concurrency, signals
+from celery import Celery, bootsteps, concurrency, signals
 from celery.concurrency.base import BasePool
 from celery.utils.log import get_logger
 from celery.worker import WorkController
@@ -17,6 +18,7 @@ from celery_strategies.cluster.placement import validate_stock_worker
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.publishing import unique
 from celery_strategies.settings import POOLS, Settings, load_settings
+from celery_strategies.upstream import consume_priorities
 from celery_strategies.worker.recorder import Recorder
 
 logger = get_logger(__name__)
@@ -24,8 +26,18 @@ logger = get_logger(__name__)
 GREEN_POOLS = ("gevent", "eventlet")
 
 
+class PriorityLevelsStep(bootsteps.StartStopStep):
+    """Make a stock worker consume the list of each level. Kombu reads only 0, 3, 6 and 9, and our default is 1."""
+
+    requires = ("celery.worker.consumer:Tasks",)
+
+    def start(self, consumer: Any) -> None:
+        levels = _count_levels(consumer.app, load_settings(consumer.app.conf))
+        consume_priorities(consumer.task_consumer.channel, range(levels))
+
+
 def configure_worker(worker: WorkController) -> None:
-    """Install our pool in a worker that asks for it. A stock worker only frees unique keys, and can be recorded.
+    """Install our pool in a worker that asks for it, or prepare a stock worker for the app's messages.
 
     Celery only logs what a ``worker_init`` receiver raises. An invalid configuration therefore installs a pool that
     ends the worker with the error.
@@ -45,13 +57,27 @@ def configure_worker(worker: WorkController) -> None:
                 settings = replace(settings, without_fair_share=True)
             install_pool(worker, settings)
         else:
-            validate_stock_worker(settings)
-            if settings.fair_share:
-                signals.task_received.connect(Recorder(worker.app, settings).watch, weak=False)
-            if unique.has_unique_tasks():
-                signals.task_received.connect(unique.release_on_stock_worker)
+            _configure_stock_worker(worker, settings)
     except ImproperlyConfigured as error:
         worker.pool_cls = _create_failing_pool_class(error)
+
+
+def _configure_stock_worker(worker: WorkController, settings: Settings) -> None:
+    """Let a stock worker consume all priority levels, free unique keys, and be recorded."""
+    validate_stock_worker(settings)
+    if settings != Settings() and _count_levels(worker.app, settings):
+        worker.app.steps["consumer"].add(PriorityLevelsStep)
+    if settings.fair_share:
+        signals.task_received.connect(Recorder(worker.app, settings).watch, weak=False)
+    if unique.has_unique_tasks():
+        signals.task_received.connect(unique.release_on_stock_worker)
+
+
+def _count_levels(app: Celery, settings: Settings) -> int:
+    """Return the most priority levels that any of an app's queues has, or 0."""
+    return max(
+        (settings.get_priority_levels(each) or 0 for each in app.amqp.queues.values()), default=0
+    )
 
 
 def _uses_strategies(worker: WorkController, settings: Settings) -> bool:

@@ -63,6 +63,25 @@ def test_a_worker_without_fair_share_leaves_the_backlog_to_stock_workers(
     assert redis.client.llen("jobs") == 2
 
 
+@pytest.mark.parametrize(
+    ("pool", "levels"),
+    [
+        ("prefork", {"task_queue_max_priority": 10}),
+        ("threads", {"strategies_priority_levels": {"jobs": 3}}),
+        ("gevent", {"strategies_priority_levels": 3}),
+    ],
+)
+def test_a_stock_worker_consumes_every_priority_level_of_its_app(
+    app, redis, send, start_worker, log, pool, levels
+):
+    app.conf.update(SETTINGS, **levels, broker_transport_options={"global_keyprefix": "app:"})
+    send("low", priority=2)
+    send("default")
+    send("urgent", priority=0)
+    start_worker("jobs,mail", stock=True, pool=pool)
+    assert log.wait(3) == ["urgent", "default", "low"]
+
+
 def test_the_last_worker_says_what_stock_workers_cannot_see(make_worker, send, caplog):
     first, last = make_worker("jobs,mail", strategies_fair_share=True), make_worker("jobs,mail")
     send("later", countdown=60)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 
+from kombu import Connection
+
 from celery_strategies import upstream
 from celery_strategies.publishing.sender import StrategiesSender
 
@@ -81,3 +83,12 @@ def test_a_received_message_keeps_its_envelope(make_app):
         channel = connection.default_channel
         envelope = {"body": "", "properties": {"delivery_tag": "tag"}, "unique": "trailer"}
         assert upstream.get_envelope(channel.message_to_python(envelope))["unique"] == "trailer"
+
+
+def test_a_consuming_channel_can_be_given_more_priorities(redis):
+    with Connection(redis.url, transport_options={"priority_steps": [0, 1]}) as connection:
+        connection.SimpleQueue("jobs").put("hello", priority=1)
+    with Connection(redis.url) as connection:
+        upstream.consume_priorities(connection.default_channel, [1])
+        connection.SimpleQueue("jobs").get(timeout=10).requeue()
+    assert redis.client.llen("jobs") == 1
