@@ -66,7 +66,7 @@ from celery_strategies.broker.usage.storage import get_usage
 from celery_strategies.cluster.routes import validate_override
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, truncate_line
-from celery_strategies.settings import parse_limit_rule, read_settings, validate_name
+from celery_strategies.settings import ALL_TENANTS, parse_limit_rule, read_settings, validate_name
 
 Name: TypeAlias = str | int | UUID
 Method = TypeVar("Method", bound=Callable[..., object])
@@ -602,7 +602,8 @@ class Client:
         parts = {"concurrency": to, "rate": rate, "burst": burst}
         values = ", ".join(f"{label} {value}" for label, value in parts.items() if value)
         result = f"limited to {values}" if rule else "reset to its default"
-        return Change(f"{target.describe(is_limit=True)}: {result}", check_tenant(stores, target))
+        warning = None if target.tenant == ALL_TENANTS else check_tenant(stores, target)
+        return Change(f"{target.describe(is_limit=True)}: {result}", warning)
 
     @_connected
     def set_weight(self, weight: float | None, **names: Name) -> Change:

@@ -318,6 +318,7 @@ class _Collector:
             failed=record.failed_jobs,
         )
         workers = [worker for worker in self.workers if worker.is_alive and name in worker.queues]
+        workers = [worker for worker in workers if not worker.stopping]
         top_priority = max((worker.consumer_priority for worker in workers), default=0)
         lock_holders = (worker.name for worker in self.workers if worker.id == record.lock_owner)
         totals, recent = counters.tasks, usage.tasks

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import defaultdict
 from collections.abc import Iterator
 from itertools import accumulate
 from typing import NamedTuple, get_args
@@ -50,7 +51,7 @@ METRICS = {
     ),
     "slots_wanted": Metric("Running jobs plus jobs that are ready to start.", ("queue",)),
     "longest_run_seconds": Metric("Runtime of the oldest running job.", ("queue",)),
-    "consumers": Metric("Workers that consume a queue, excluding standby workers.", ("queue",)),
+    "consumers": Metric("A queue's workers, excluding standby and stopping ones.", ("queue",)),
     "oldest_wait_seconds": Metric(
         "Age of the oldest waiting job whose tenant is within its limit. Absent if unknown. May be a lower bound.",
         ("queue",),
@@ -69,7 +70,7 @@ METRICS = {
         "Failed jobs that the retention has dropped.", ("queue",), CounterMetricFamily
     ),
     "merged_calls_total": Metric(
-        "Calls of unique or debounced tasks for which an earlier job stands.",
+        "Deduplicated calls of unique or debounced tasks.",
         ("queue", "task"),
         CounterMetricFamily,
     ),
@@ -196,25 +197,21 @@ class MetricsCollector(Collector):
         for task in snapshot.tasks.values():
             if task.paused_until:
                 yield "task_paused", (task.name,), 1
-        limits, others = snapshot.get_active_limits(), slice(self.max_series, None)
-        if limits[others]:
-            yield (
-                "limit_running_jobs",
-                (OTHERS,),
-                sum(len(each.running_jobs) for each in limits[others]),
-            )
-            yield "limit_backlog", (OTHERS,), sum(each.backlog for each in limits[others])
-        for limit in limits[: self.max_series]:
-            yield "limit_running_jobs", (limit.name,), len(limit.running_jobs)
-            yield "limit_backlog", (limit.name,), limit.backlog
-            if limit.backoff_until:
-                yield (
-                    "limit_backoff_seconds",
-                    (limit.name,),
-                    limit.backoff_until - snapshot.now,
-                )
-            if limit.total_cost is not None:
-                yield "limit_cost_total", (limit.name,), limit.total_cost
+        yield from self._iter_limit_samples(snapshot)
+
+    def _iter_limit_samples(self, snapshot: Snapshot) -> Iterator[_Sample]:
+        """Yield the samples of the limits. Those with one name are summed, since a series must not repeat."""
+        totals = defaultdict[tuple[str, str], float](float)
+        for index, limit in enumerate(snapshot.get_active_limits()):
+            label = limit.name if index < self.max_series else OTHERS
+            totals["limit_running_jobs", label] += len(limit.running_jobs)
+            totals["limit_backlog", label] += limit.backlog
+            if label != OTHERS and limit.backoff_until:
+                totals["limit_backoff_seconds", label] = limit.backoff_until - snapshot.now
+            if label != OTHERS and limit.total_cost is not None:
+                totals["limit_cost_total", label] += limit.total_cost
+        for (name, label), value in totals.items():
+            yield name, (label,), value
 
     def _iter_queue_samples(self, snapshot: Snapshot, queue: Queue) -> Iterator[_Sample]:
         """Yield the samples of one queue and its tenants."""

@@ -12,8 +12,10 @@ from celery_strategies.errors import StrategiesError
 
 def validate_rollback(snapshot: Snapshot, queue: str) -> None:
     """Raise StrategiesError if a worker would undo a queue's rollback, or stock workers cannot reach its jobs."""
-    state = snapshot.get_queue(queue)
-    if names := ", ".join(worker.name for worker in state.consumers + state.standby):
+    snapshot.get_queue(queue)  # Raises if it is unknown.
+    # Even a stopping worker may still put jobs back.
+    workers = [each for each in snapshot.workers if each.is_alive and queue in each.queues]
+    if names := ", ".join(worker.name for worker in workers):
         raise StrategiesError(f"{queue} still has consumers: stop {names} first")
     partitions = snapshot.partitions.values()
     if any(

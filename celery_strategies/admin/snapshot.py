@@ -228,7 +228,7 @@ class Queue:
     #: Those with jobs, usage, a weight override, a limit override or a pause. Paused ones first, then by backlog.
     tenants: dict[str | None, TenantState]
     running_jobs: list[RunningJob]
-    #: The live workers with the highest consumer priority.
+    #: The live workers with the highest consumer priority. A stopping worker fetches nothing, and is left out.
     consumers: list[Worker]
     #: The live workers with a lower consumer priority.
     standby: list[Worker]

@@ -47,7 +47,7 @@ def find_stores(
 
 def check_tenant(stores: list[PartitionStore], target: Target) -> str | None:
     """Return a warning if a target's tenant has no jobs."""
-    if (tenant := target.tenant) is None or tenant == ALL_TENANTS:
+    if (tenant := target.tenant) is None:
         return None
     if not (queues := _find_tenant_queues(stores, target.queue)):
         return "this has no effect until a worker runs with fair share"

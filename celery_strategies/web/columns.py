@@ -12,7 +12,7 @@ from celery_strategies.web.tables import Column
 DEFINITIONS = {
     "waiting": "Queued jobs that are not throttled or paused. The limit of their queue or tenant may still delay them.",
     "scheduled": "Jobs that a worker has set aside until their ETA. Before that, they count as waiting.",
-    "merged calls": "Calls of a unique or debounced task for which an earlier job stands.",
+    "merged calls": "Deduplicated calls of a unique or debounced task.",
     "expected exceptions": "Jobs that raised an exception in their task's throws. They don't count as failures.",
     "retries": "Attempts that ended with a retry.",
     "back-offs": "Attempts that raised Backoff, and were put back.",
@@ -30,7 +30,7 @@ DEFINITIONS = {
     "p95": "95 % of those attempts ended within this time.",
     "busy slots": "Slots of live workers that have reserved a job.",
     "workers": "Live workers with -P strategies. Stock workers are not shown.",
-    "consumers": "Live workers with -P strategies that consume the queue, apart from those on standby.",
+    "consumers": "Live workers with -P strategies that consume the queue, apart from standby and stopping ones.",
     "heartbeat": "The time since the worker last renewed its lease.",
     "fair share": "How many of the queue's running jobs the tenant's weight and demand entitle it to.",
     "weight": "A tenant with weight 3 gets three times the share of a tenant with weight 1.",

@@ -11,6 +11,7 @@ import pytest
 
 from celery_strategies.admin.checks import versions
 from celery_strategies.broker.models import QueueOptions
+from celery_strategies.broker.operations import diagnostics
 
 
 @pytest.fixture
@@ -202,3 +203,18 @@ def test_a_server_without_a_free_connection_is_reported(app, start_redis, comman
     app.conf.broker_url = server.url
     [finding] = json.loads(command("doctor --json", 1))
     assert finding["hint"].startswith("raise maxclients")
+
+
+def test_workers_that_start_or_stop_during_the_scan_are_not_missing(
+    store, fake_worker, monkeypatch
+):
+    scan_keys = diagnostics.scan_keys
+
+    def scan_during_deploy(*arguments):
+        fake_worker("new")
+        yield from scan_keys(*arguments)
+        store.unregister("old")
+
+    fake_worker("old")
+    monkeypatch.setattr(diagnostics, "scan_keys", scan_during_deploy)
+    assert diagnostics.find_unregistered_workers(store) == set()

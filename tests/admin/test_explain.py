@@ -281,3 +281,14 @@ def test_a_search_gives_up_after_its_timeout(app, store, publish):
     job = publish("a")
     with pytest.raises(TimeoutError):
         Client(app).get_job(job, timeout=0)
+
+
+def test_a_stopping_worker_is_no_consumer_but_prevents_a_rollback(
+    command, publish, reasons, fake_worker
+):
+    job = publish("a")
+    fake_worker("old", stopping=True, consumer_priority=1)
+    assert list(reasons(job)) == ["workers"]
+    assert "stop old first" in command("rollback --queue jobs", exit_code=1)
+    fake_worker("new")
+    assert reasons(job) == {"slots": "the job is next, and runs in the first free slot"}

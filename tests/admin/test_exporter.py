@@ -115,3 +115,13 @@ def test_a_tenant_that_crowds_out_another_is_named(app, send, make_worker, clock
     send("e", tenant="minnow")
     worker.run_for(clock, 5)
     assert select(scrape(app), "tenant_crowding") == {"whale": 1}
+
+
+def test_limits_with_the_same_name_are_one_series(app, send, store, fake_worker):
+    store.set_queue_options("jobs", QueueOptions(queue_limit=LimitRule(5)))
+    send("a b c d")
+    web1 = fake_worker()
+    for slot in range(2):
+        web1.acquire(web1.fetch(slot), TaskLimit("jobs", LimitRule(1)))
+    families = {each.name: each for each in MetricsCollector(app, 20).collect()}
+    assert [each.value for each in families["celery_strategies_limit_backlog"].samples] == [3]

@@ -108,6 +108,12 @@ def test_a_lower_retention_needs_confirmation(command, failed):
     assert "retention has dropped 1 more" in command("status")
 
 
+def test_the_warning_about_failed_jobs_ends_with_the_last_one(command, failed):
+    command("retention --jobs 1 -f")
+    command("jobs delete --state failed -f")
+    assert "failed jobs" not in command("status")
+
+
 def test_every_change_is_in_the_audit_log(app, store, command, failed, get_audit_log):
     store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
     for line in (

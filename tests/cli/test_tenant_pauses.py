@@ -130,3 +130,9 @@ def test_a_tenant_can_also_be_limited_in_all_queues(app, clock, make_worker, com
     command(f"limit --tenant {name} --reset")
     worker.drain()
     assert len(worker.busy_slots) == 2
+
+
+def test_a_star_stands_for_all_tenants_only_in_a_limit(worker, command):
+    assert "Note" not in command("limit --tenant * --to 2")
+    for line in ("pause --tenant *", "weight --queue jobs --tenant * --to 2"):
+        assert "Note: * has no queued or running jobs" in command(line)

@@ -197,3 +197,9 @@ def test_a_tenant_is_limited_in_all_queues(client, send_for_tenants):
     assert client.post(find_action(client, "limits", "Limit")).endswith(
         "in all queues: reset to its default"
     )
+
+
+def test_a_change_without_effect_says_so(client):
+    assert "no effect until a worker runs with fair share" in client.post(
+        "control?action=pause&tenant=acme"
+    )

@@ -70,7 +70,7 @@ def check_workers(snapshot: Snapshot) -> Iterator[Finding]:
 def check_failures(snapshot: Snapshot) -> Iterator[Finding]:
     """Report failed jobs, the tasks whose jobs are retried and never end, and the limits that jobs have suspended."""
     for queue in snapshot.queues.values():
-        if queue.counts.failed or queue.failed_dropped:
+        if queue.counts.failed:
             message = f"{queue.name} has {format_count(queue.counts.failed, 'failed job')}"
             if queue.failed_not_run:
                 message += f", of which no worker could run {queue.failed_not_run:,}"

@@ -94,9 +94,11 @@ def find_unindexed_subqueues(store: Store) -> dict[str, list[tuple[int, Subqueue
 
 def find_unregistered_workers(store: Store) -> set[str]:
     """Return the ids of workers that have a hash, but no entry in the worker registry."""
-    registered = store.connection.execute("ZRANGE", store.keys.workers, 0, -1)
-    existing = {store.keys.parse_worker(key) for key in scan_keys(store, store.keys.worker("*"))}
-    return existing - {worker_id.decode() for worker_id in registered}
+    keys, execute = store.keys, store.connection.execute
+    existing = {keys.parse_worker(key) for key in scan_keys(store, keys.worker("*"))}
+    registered = {worker_id.decode() for worker_id in execute("ZRANGE", keys.workers, 0, -1)}
+    # Workers may have started or stopped during the scan.
+    return {each for each in existing - registered if execute("EXISTS", keys.worker(each))}
 
 
 def register_as_expired(store: Store, worker_id: str) -> None:

@@ -34,11 +34,12 @@ def apply() -> Response:
     action, target, name = _parse_request()
     try:
         with get_dashboard().open_client() as client:
-            message = _apply(client, action, target).description
+            change = _apply(client, action, target)
     except (StrategiesError, ImproperlyConfigured, ValueError) as error:
         context = {"action": action, "name": name, "values": request.form}
         return render("dialogs/control.html", 400, error=str(error), **context)
-    return render_result(message)
+    lines = filter(None, (change.description, change.warning))
+    return render_result(*lines, is_complete=not change.warning)
 
 
 def render_result(*lines: str, is_complete: bool = True) -> Response:
