@@ -294,7 +294,9 @@ class _Collector:
         )
         subqueues = queries.get_subqueues(self.store, name) if stored_options else []
         options = stored_options or QueueOptions()
-        stopped = self._collect_stopped(name, record) if options.stop_at_failure else []
+        sequences = record.stopped.items() if options.stop_at_failure else ()
+        stopped = [StoppedSequence(name, *each, has_failed) for each, has_failed in sequences]
+        self.stopped_limit_ids.update(each.limit_id for each in stopped)
         record = record._replace(
             kombu_lists=mark_blocked(record.kombu_lists, subqueues, options, stopped)
         )
@@ -307,13 +309,13 @@ class _Collector:
         tenants = self._collect_tenants(name, options, record, subqueues, usage)
 
         states = Counter[JobState]()
-        for job_list in record.kombu_lists:
+        for job_list in record.kombu_lists + subqueues:
             states[get_queued_state(name, job_list, self.paused)] += job_list.length
         counts = JobCounts(
-            waiting=states[JobState.WAITING] + sum(tenant.waiting for tenant in tenants),
+            waiting=states[JobState.WAITING],
             scheduled=record.scheduled,
-            throttled=states[JobState.THROTTLED] + sum(tenant.throttled for tenant in tenants),
-            paused=states[JobState.PAUSED] + sum(tenant.paused for tenant in tenants),
+            throttled=states[JobState.THROTTLED],
+            paused=states[JobState.PAUSED],
             running=len(self.jobs_by_queue[name]),
             failed=record.failed_jobs,
         )
@@ -352,15 +354,6 @@ class _Collector:
             usage_counters=counters,
         )
         return add_waits(self.reader, queue, record, self.now)
-
-    def _collect_stopped(self, queue: str, record: QueueRecord) -> list[StoppedSequence]:
-        """Return the ordered sequences of a queue that have stopped at a failure."""
-        stopped = [
-            StoppedSequence(queue, *sequence, has_failed)
-            for sequence, has_failed in record.stopped.items()
-        ]
-        self.stopped_limit_ids.update(each.limit_id for each in stopped)
-        return stopped
 
     def collect_task_limits(self) -> dict[LimitId, Limit]:
         """Read the task limits that are overridden or paused, or have jobs in the queues collected so far."""

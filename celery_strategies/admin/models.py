@@ -15,12 +15,7 @@ from typing import Any
 from celery_strategies.admin.snapshot import JobState
 from celery_strategies.broker.models import UniqueMode
 from celery_strategies.broker.models.ids import parse_name
-from celery_strategies.broker.operations.browse import (
-    FailedMessage,
-    QueuedMessage,
-    ReservedMessage,
-    ScheduledMessage,
-)
+from celery_strategies.broker.operations.browse import Message
 
 
 @dataclass(frozen=True)
@@ -92,9 +87,7 @@ class Job:
     eta: float | None
     expires: float | None
     #: The message and its place in Redis. Not part of the public API.
-    stored: QueuedMessage | ScheduledMessage | ReservedMessage | FailedMessage = field(
-        repr=False, compare=False
-    )
+    stored: Message = field(repr=False, compare=False)
     worker: str | None = None
     started_at: float | None = None
     failure: JobFailure | None = None

@@ -1,4 +1,4 @@
-"""Diagnostic commands: ``doctor``, ``alive``, ``repair`` and ``simulate``."""
+"""Diagnostic commands: ``doctor``, ``alive``, ``repair``, ``record`` and ``simulate``."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def doctor(context: CLIContext, as_json: bool) -> None:
 
     Exits with 1 if jobs could be lost or cannot run.
     """
-    findings = list(run_checks(context.app))
+    findings = run_checks(context.app)
     if as_json:
         print_json(findings)
     else:

@@ -84,7 +84,6 @@ def test_a_job_is_found_by_its_id_and_shows_what_blocks_it(page, app, store, fak
     page.wait_for_text(
         r"is paused \(priority 0\).* ✓ workers ✕ pause jobs is paused indefinitely ✓"
     )
-    page.open(f"#job={job_id}")
     page.wait_for_text("Why it waits")
     store.purge("jobs", [0])
     page.wait_for_text("Job not found")

@@ -35,8 +35,8 @@ MAX_NAME_LENGTH = 60
 #: The keys under which tasks commonly report a count that goes with ``total``, and a percentage.
 COUNT_KEYS = ("current", "done", "completed", "processed", "progress")
 PERCENT_KEYS = ("percent", "percentage", "process_percent")
-#: The metadata of these states is a result or an exception, of an attempt that has ended.
-ENDED_STATES = states.READY_STATES | {states.RETRY, states.IGNORED, states.REJECTED}
+#: The metadata of these states belongs to an attempt that has ended.
+ENDED_STATES = {states.RETRY, states.IGNORED, states.REJECTED}
 
 
 class Report(NamedTuple):

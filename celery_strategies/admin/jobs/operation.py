@@ -10,7 +10,7 @@ from typing import TypeAlias
 from celery import Celery
 
 from celery_strategies.admin.collect import get_own_priorities
-from celery_strategies.admin.jobs.search import Message, Search, StoreSearch
+from celery_strategies.admin.jobs.search import Search, StoreSearch
 from celery_strategies.admin.models import Job, JobSelector, OperationResult
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState
 from celery_strategies.broker.connection import REDIS_ERRORS
@@ -19,6 +19,7 @@ from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.broker.operations.browse import (
+    Message,
     QueuedMessage,
     ReservedMessage,
     get_fingerprint,
@@ -149,10 +150,7 @@ class Operation:
 
     def _edit_queued(self, search: StoreSearch, editor: QueueEditor, queue: str) -> None:
         """Change the selected jobs of a queue that are queued or scheduled, each tenant's in their order."""
-        options, has_consumers = (
-            search.options.get(queue, QueueOptions()),
-            search.has_consumers(queue),
-        )
+        options = search.options.get(queue, QueueOptions())
 
         def plan(messages: Sequence[Message]) -> list[Edit]:
             edits = self._plan(search.select(queue, messages))
@@ -162,9 +160,7 @@ class Operation:
             return edits
 
         has_tenants = options.tenant_header is not None
-        is_classified = has_tenants and self._classify_if_needed(
-            search, editor, queue, has_consumers
-        )
+        is_classified = has_tenants and self._classify_if_needed(search, editor, queue)
         for lists in search.iter_subqueues(queue):
             editor.edit_lists(lists, plan)
         if not is_classified:
@@ -173,21 +169,19 @@ class Operation:
         for batch in search.iter_scheduled(queue):
             editor.apply(plan(batch))
         # Meanwhile, workers may have throttled jobs, or promoted scheduled ones.
-        if has_consumers:
+        if search.has_consumers(queue):
             for lists in search.iter_subqueues(queue):
                 if aside := [each for each in lists if each.throttled_by or each.kind == "due"]:
                     editor.edit_lists(aside, plan)
 
-    def _classify_if_needed(
-        self, search: StoreSearch, editor: QueueEditor, queue: str, has_consumers: bool
-    ) -> bool:
+    def _classify_if_needed(self, search: StoreSearch, editor: QueueEditor, queue: str) -> bool:
         """Classify a queue's new jobs if needed. Return whether Kombu's lists can be skipped."""
         # No selected job is in Kombu's lists. Classifying could change the state of others to a selected one.
         if not any(search.iter_kombu_lists(queue)):
             return True
         priorities = get_own_priorities(search.app, search.store, queue)
         lengths = [each.length for each in queries.get_kombu_lists(search.store, queue, priorities)]
-        if not has_consumers and max(lengths, default=0) <= MAX_LREM_DEPTH:
+        if not search.has_consumers(queue) and max(lengths, default=0) <= MAX_LREM_DEPTH:
             return False
         editor.classify(QueueSpec(queue, priorities), sum(lengths))
         return True

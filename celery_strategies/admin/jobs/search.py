@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain, groupby
-from typing import Any, TypeAlias
+from typing import Any
 
 from celery import Celery
 from celery.utils.functional import chunks
@@ -29,6 +29,7 @@ from celery_strategies.broker.models import FailureCause, QueueOptions, UniqueTr
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import (
     FailedMessage,
+    Message,
     MessageReader,
     QueuedMessage,
     ReservedMessage,
@@ -59,8 +60,6 @@ DERIVED_ID_PREFIX = "message-"
 PLAIN_TEXT = re.compile(r"[A-Za-z0-9_.:-]+")
 #: Captures the value of a field named ``id`` if that is a string, and else nothing.
 ID_FIELD = re.compile(rb'"id": ?(?:"([^"]*)")?')
-
-Message: TypeAlias = QueuedMessage | ScheduledMessage | ReservedMessage | FailedMessage
 
 
 class Search:
@@ -210,7 +209,9 @@ class StoreSearch:
 
     def _may_have_selected_id(self, raw: bytes) -> bool:
         """Return whether a message may match the selector's ids. A view that polls one job must not decode all."""
-        return not self._plain_ids or _may_have_id(raw, self._plain_ids)
+        found = ID_FIELD.findall(raw) if self._plain_ids else []
+        # The id may also be a typed value or a number, or be only in the properties.
+        return not found or b"" in found or not self._plain_ids.isdisjoint(found)
 
     def _get_queue(self, message: ReservedMessage) -> str:
         """Return a reserved message's queue. If only its routing key is known, assume that it is the selected one."""
@@ -315,9 +316,7 @@ class StoreSearch:
         """Drop the messages that cannot match, which is far cheaper than decoding them."""
         for fragment in self._fragments:
             messages = [each for each in messages if fragment in each.raw]
-        if self._plain_ids:
-            messages = [each for each in messages if _may_have_id(each.raw, self._plain_ids)]
-        return messages
+        return [each for each in messages if self._may_have_selected_id(each.raw)]
 
     def count_queued(self, queue: str) -> int:
         """Return the number of a queue's queued and scheduled jobs in the selected states, without reading them."""
@@ -427,10 +426,3 @@ def _get_plain_ids(selector: JobSelector) -> set[bytes]:
         PLAIN_TEXT.fullmatch(each) and not each.startswith(DERIVED_ID_PREFIX) for each in ids
     )
     return {each.encode() for each in ids} if is_plain else set()
-
-
-def _may_have_id(raw: bytes, ids: set[bytes]) -> bool:
-    """Return whether a message may have one of some task ids, without decoding it."""
-    found = ID_FIELD.findall(raw)
-    # The id may also be a typed value or a number, or be only in the properties.
-    return not found or b"" in found or not ids.isdisjoint(found)

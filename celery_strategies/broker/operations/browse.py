@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from celery_strategies.broker.batching import execute_batched
 from celery_strategies.broker.constants import FINGERPRINT_BYTES, SCAN_BATCH_SIZE
@@ -57,7 +57,6 @@ class FailedMessage(NamedTuple):
 
     raw: bytes
     priority: int
-    queue: str
     entry_id: str
     cause: FailureCause
     #: The name of the exception's class. Empty unless the task has raised one.
@@ -68,6 +67,9 @@ class FailedMessage(NamedTuple):
     started: bool
     #: Whether the message has lost its arguments, because of ``keep_failed=False``.
     is_redacted: bool = False
+
+
+Message: TypeAlias = QueuedMessage | ScheduledMessage | ReservedMessage | FailedMessage
 
 
 def parse_envelope(raw: bytes) -> Envelope:
@@ -135,11 +137,8 @@ class MessageReader:
             else:
                 start = 0
             if new := batch[start : start + remaining]:
-                positions = range(offset + start, offset + len(batch))
-                yield [
-                    QueuedMessage(raw, job_list, position)
-                    for raw, position in zip(new, positions, strict=False)
-                ]
+                positions = enumerate(new, offset + start)
+                yield [QueuedMessage(raw, job_list, position) for position, raw in positions]
             if len(batch) < size:
                 return
             offset, last, remaining = offset + len(batch) - 1, batch[-1], remaining - len(new)
@@ -213,7 +212,7 @@ class MessageReader:
             "read_failed", queue, command, start, end, self._fragment
         ):
             last, entries = reply
-            yield [_parse_failed_job(queue, *entry) for entry in entries]
+            yield [_parse_failed_job(*entry) for entry in entries]
             start = f"({last.decode()}"
 
     def read_reserved(self, tags: Sequence[DeliveryTag]) -> Iterator[ReservedMessage]:
@@ -225,9 +224,7 @@ class MessageReader:
             start += len(fields)
             yield from filter(None, map(_parse_reserved, zip(fields, records, strict=True)))
 
-    def iter_reserved(
-        self, may_match: Callable[[bytes], bool] = bool
-    ) -> Iterator[list[ReservedMessage]]:
+    def iter_reserved(self, may_match: Callable[[bytes], bool]) -> Iterator[list[ReservedMessage]]:
         """Yield batches of the reserved messages of all queues, including those of stock workers.
 
         Args:
@@ -257,7 +254,7 @@ def _parse_scheduled(member: bytes, score: bytes) -> ScheduledMessage:
     return ScheduledMessage(raw, priority, float(score) // 1 / 1000, member)
 
 
-def _parse_failed_job(queue: str, entry_id: bytes, flat: Sequence[bytes]) -> FailedMessage:
+def _parse_failed_job(entry_id: bytes, flat: Sequence[bytes]) -> FailedMessage:
     """Parse an entry of a stream of failed jobs."""
     fields = dict(_pairs(flat))
     raw = fields.pop(b"message", b"")
@@ -265,7 +262,6 @@ def _parse_failed_job(queue: str, entry_id: bytes, flat: Sequence[bytes]) -> Fai
     return FailedMessage(
         raw=raw,
         priority=int(text.get("priority", 0)),
-        queue=queue,
         entry_id=entry_id.decode(),
         cause=FailureCause(text.get("cause", FailureCause.ERROR.value)),
         error=text.get("error", ""),

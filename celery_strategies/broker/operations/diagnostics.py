@@ -46,11 +46,8 @@ def probe_worker_commands(store: OperatorStore) -> None:
     Raises:
         ResponseError: Redis refused a command, for example because of an ACL or a lack of memory.
     """
-    worker_id, keys, execute = (
-        f"doctor-{uuid.uuid4().hex[:8]}",
-        store.keys,
-        store.connection.execute,
-    )
+    keys, execute = store.keys, store.connection.execute
+    worker_id = f"doctor-{uuid.uuid4().hex[:8]}"
     store.functions = None  # Workers must be able to fall back to scripts, and a check must leave no library behind.
     store.heartbeat(worker_id, WorkerInfo(worker_id))
     store.set_queue_options(

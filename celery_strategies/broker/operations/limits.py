@@ -161,10 +161,8 @@ def _parse_limit(
     interval = (interval_ms or 0) / 1000 / (state.get("workers") or 1)
     rate_allows_at = state.get("next_start", 0) / 1000 - interval * ((burst or 1) - 1)
     pause, backoff = (state.get(name, 0) / 1000 for name in ("paused_until", "backoff_until"))
-    if limit_id.scope in (
-        "retry",
-        "resume",
-    ):  # A delay is stored as a pause, but nobody can resume it.
+    # A delay is stored as a pause, but nobody can resume it.
+    if limit_id.scope in ("retry", "resume"):
         return Limit(limit_id, available_at=pause)
     return Limit(
         limit_id,

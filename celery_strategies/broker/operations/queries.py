@@ -123,20 +123,12 @@ def get_pause_end(store: Store, seconds: object) -> int:
 def find_used_queues(store: Store, queues: Sequence[QueueSpec]) -> set[str]:
     """Return those queues that have queued, scheduled or failed jobs, or have had subqueues."""
     keys = store.keys
-    counts = execute_batched(
-        store,
-        [
-            (
-                "EXISTS",
-                keys.state(name),
-                keys.scheduled(name),
-                keys.dead(name),
-                *keys.kombu_lists([queue]),
-            )
-            for queue in queues
-            for name in [queue.name]
-        ],
-    )
+    kinds = (keys.state, keys.scheduled, keys.dead)
+    commands = [
+        ("EXISTS", *(key(queue.name) for key in kinds), *keys.kombu_lists([queue]))
+        for queue in queues
+    ]
+    counts = execute_batched(store, commands)
     return {queue.name for queue, count in zip(queues, counts, strict=True) if count}
 
 
@@ -312,13 +304,7 @@ def get_subqueues(store: Store, queue: str) -> list[JobList]:
 def measure_subqueues(store: Store, queue: str, subqueues: Iterable[JobList]) -> list[JobList]:
     """Return the non-empty lists of some results of :func:`get_subqueue_index`, each subqueue's in fetch order."""
     lists = [
-        JobList(
-            getattr(store.keys, kind)(queue, each.priority, each.subqueue),
-            each.priority,
-            0,
-            kind,
-            *each[4:],
-        )
+        each._replace(key=getattr(store.keys, kind)(queue, each.priority, each.subqueue), kind=kind)
         for each in subqueues
         for kind in SUBQUEUE_LISTS
     ]

@@ -88,7 +88,7 @@ class Stats:
         failed: Other attempts after which the job was not retried, and jobs that no worker could run.
         retried: Attempts that published a retry.
         backoff: Attempts that raised ``Backoff``, and were put back.
-        merged: Calls of unique or debounced tasks for which an earlier job stands. These are not attempts.
+        merged: Deduplicated calls of unique or debounced tasks. These are not attempts.
         yielded: How often jobs gave up their slot at a checkpoint, to resume later. These are not attempts.
         runtimes: The attempts of a worker that has died are not measured.
     """

@@ -67,9 +67,9 @@ function createPlot(element, chart) {
       ...lines.map(({ label, color, style }, index) => ({
         label,
         stroke: readColor(`--chart-${color}`),
-        fill: { area: readColor(`--chart-${color}`, "e6"), line: isStacked ? undefined : readColor(`--chart-${color}`, "1f") }[style],
+        fill: { area: readColor(`--chart-${color}`, "e6"), line: readColor(`--chart-${color}`, "1f") }[style],
         dash: { dashed: [6, 3] }[style], // Lines differ in more than their colour.
-        width: style === "area" ? 0.01 : isStacked ? 1.5 : 2,
+        width: style === "area" ? 0.01 : 2,
         points: { show: false },
         value: buildLegend(() => chart.data.lines[index].values, format, () => chart.data.lines[index].overall),
       })),

@@ -126,9 +126,6 @@ for (const input of document.querySelectorAll("input[data-time]")) {
   input.value = new Date(date - 60000 * date.getTimezoneOffset()).toISOString().slice(0, 16);
 }
 
-// Links to a job used to have the form #job=ID.
-if (location.hash.startsWith("#job=")) location.replace(`job?id=${location.hash.slice("#job=".length)}`);
-
 const [navigation] = performance.getEntriesByType("navigation");
 scheduleRefresh(navigation ? navigation.responseStart - navigation.requestStart : 0);
 drawCharts();

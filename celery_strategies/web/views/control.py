@@ -78,16 +78,12 @@ def _apply(client: Client, action: str, target: dict[str, Any]) -> Change:
     if action == "limit":
         for name, label in {"to": "concurrency", "rate": "rate", "burst": "burst"}.items():
             if text := _get_field(name):
-                target[name] = _parse_limit_field(name, label, text)
+                # A rate or a percentage is validated with the rest of the rule.
+                is_text = name == "rate" or (name == "to" and "%" in text)
+                target[name] = text if is_text else parse_integer(label, text)
         return client.set_limit(**target)
     max_jobs = parse_integer("jobs", _get_field("max_jobs"))
     max_bytes = parse_integer("bytes", text) if (text := _get_field("max_bytes")) else None
     max_age = int(parse_duration(_get_field("max_age")))
     client.set_retention(Retention(max_jobs=max_jobs, max_bytes=max_bytes, max_age=max_age))
     return Change("The retention of failed jobs is changed")
-
-
-def _parse_limit_field(name: str, label: str, text: str) -> int | str:
-    """Return a number as an integer. A rate or a percentage is validated with the rest of the rule."""
-    is_percentage = name == "to" and "%" in text
-    return text if name == "rate" or is_percentage else parse_integer(label, text)

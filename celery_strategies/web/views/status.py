@@ -26,7 +26,7 @@ def overview() -> Response:
     snapshot = get_snapshot()
     queues = snapshot.queues.values()
     workers = [worker for worker in snapshot.workers if worker.is_alive]
-    # Groups are not customers, and each runs only one job at a time.
+    # Groups are not tenants, and each runs only one job at a time.
     has_tenants = any(queue.has_tenants and not queue.options.ordered for queue in queues)
     charts = Charts(snapshot)
     tenants = build_rows(snapshot.select_tenant_queues(), charts.whole) if has_tenants else []
