@@ -95,8 +95,10 @@ def test_a_coroutine_resumes(strategies_worker, task):
 def test_rows_are_read_in_batches_and_finished_ones_never_again(
     strategies_worker, task, monkeypatch
 ):
-    read, from_db = [], Mail.from_db
-    monkeypatch.setattr(Mail, "from_db", lambda *args: read.append(args[2][0]) or from_db(*args))
+    read, init = [], Mail.__init__
+    monkeypatch.setattr(
+        Mail, "__init__", lambda row, pk, *rest: read.append(pk) or init(row, pk, *rest)
+    )
 
     @task
     def loop():
