@@ -29,12 +29,7 @@ from celery_strategies.admin.wait import add_waits
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
 from celery_strategies.broker.keys import DEFAULT_NAMES
-from celery_strategies.broker.models import (
-    ALL_PRIORITIES,
-    LimitId,
-    QueueOptions,
-    QueueSpec,
-)
+from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueOptions, QueueSpec
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.operations.limits import Limit, get_limits, get_overrides

@@ -11,16 +11,8 @@ import click
 from celery.utils.nodenames import default_nodename, host_format
 from click.core import ParameterSource
 
-from celery_strategies.admin import (
-    Client,
-    run_checks,
-    simulate_strategy,
-)
-from celery_strategies.admin.formatting import (
-    format_count,
-    format_duration,
-    format_fraction,
-)
+from celery_strategies.admin import Client, run_checks, simulate_strategy
+from celery_strategies.admin.formatting import format_count, format_duration, format_fraction
 from celery_strategies.admin.recording import record_jobs
 from celery_strategies.cli.options import (
     CLIContext,

@@ -26,11 +26,7 @@ from celery_strategies.admin.formatting import (
     format_wait,
 )
 from celery_strategies.admin.snapshot import Activity, Partition, Queue, Task
-from celery_strategies.cli.options import (
-    json_option,
-    max_rows_option,
-    pass_client,
-)
+from celery_strategies.cli.options import json_option, max_rows_option, pass_client
 from celery_strategies.cli.output import Cell, print_findings, print_json, print_table
 from celery_strategies.errors import truncate_line
 

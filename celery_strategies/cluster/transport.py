@@ -35,11 +35,7 @@ from celery_strategies.cluster.nodes import (
     ClusterSSLConnection,
     get_slot,
 )
-from celery_strategies.cluster.partitions import (
-    PARTITION_OPTION,
-    PartitionMap,
-    get_partition,
-)
+from celery_strategies.cluster.partitions import PARTITION_OPTION, PartitionMap, get_partition
 from celery_strategies.cluster.pauses import copy_pauses
 from celery_strategies.cluster.placement import place_worker, validate_placement
 from celery_strategies.errors import ImproperlyConfigured

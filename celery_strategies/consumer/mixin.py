@@ -37,14 +37,7 @@ from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.delivery import Delivery, get_delivery
-from celery_strategies.consumer.outcomes import (
-    Aborted,
-    Failed,
-    Finished,
-    Lost,
-    Outcome,
-    Requeued,
-)
+from celery_strategies.consumer.outcomes import Aborted, Failed, Finished, Lost, Outcome, Requeued
 from celery_strategies.consumer.queues import (
     resolve_queues,
     validate_queue_names,

@@ -51,10 +51,7 @@ from celery_strategies.consumer.outcomes import (
 from celery_strategies.errors import truncate_line
 from celery_strategies.execution import upstream
 from celery_strategies.execution.backoff import Backoff, get_max_backoff
-from celery_strategies.execution.checkpointer import (
-    JobCheckpointer,
-    get_checkpoint_timeout,
-)
+from celery_strategies.execution.checkpointer import JobCheckpointer, get_checkpoint_timeout
 from celery_strategies.execution.current import (
     call_as_current,
     get_current_delivery,

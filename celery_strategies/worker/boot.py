@@ -15,15 +15,9 @@ from celery.worker import WorkController
 from celery.worker.consumer import Consumer
 
 from celery_strategies import checks
-from celery_strategies.broker.connect import (
-    split_failover_list,
-    validate_broker,
-    validate_server,
-)
+from celery_strategies.broker.connect import split_failover_list, validate_broker, validate_server
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.cluster.placement import (
-    place_worker,
-)
+from celery_strategies.cluster.placement import place_worker
 from celery_strategies.cluster.stores import open_partitions
 from celery_strategies.consumer.queues import validate_queue_names, validate_strategy
 from celery_strategies.errors import invalid_setting

@@ -16,9 +16,7 @@ from kombu.asynchronous.timer import Entry
 from kombu.pools import ProducerPool
 
 from celery_strategies.broker.connect import close_idle_connections
-from celery_strategies.broker.connection import (
-    REDIS_ERRORS,
-)
+from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.ipc.table import WorkerState

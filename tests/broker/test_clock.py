@@ -6,10 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from celery_strategies.broker.models import (
-    QueueOptions,
-    TaskLimit,
-)
+from celery_strategies.broker.models import QueueOptions, TaskLimit
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import Fleet
 

@@ -9,9 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import (
-    LimitId,
-)
+from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet

@@ -11,11 +11,7 @@ from kombu import Connection
 from redis.exceptions import ResponseError
 
 from celery_strategies.broker.connect import Broker
-from celery_strategies.broker.models import (
-    QueueSpec,
-    RequeueReason,
-    TaskLimit,
-)
+from celery_strategies.broker.models import QueueSpec, RequeueReason, TaskLimit
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, SETTLEMENTS, Fleet, build_message, get_name
 

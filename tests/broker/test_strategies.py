@@ -7,9 +7,7 @@ from dataclasses import replace
 import pytest
 from kombu.utils.scheduling import round_robin_cycle
 
-from celery_strategies.broker.models import (
-    QueueSpec,
-)
+from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES

@@ -19,12 +19,7 @@ from celery_strategies.broker.usage.ledger import (
     Counters,
     Timeline,
 )
-from celery_strategies.broker.usage.models import (
-    MAX_PERIOD,
-    Stats,
-    Usage,
-    UsageByTenant,
-)
+from celery_strategies.broker.usage.models import MAX_PERIOD, Stats, Usage, UsageByTenant
 from tests.broker.fleet import FAIR, Fleet
 
 

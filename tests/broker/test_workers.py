@@ -6,12 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import (
-    JobStage,
-    QueueOptions,
-    QueueSpec,
-    TaskLimit,
-)
+from celery_strategies.broker.models import JobStage, QueueOptions, QueueSpec, TaskLimit
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
 

@@ -15,12 +15,7 @@ from celery import chord
 from prometheus_client import CollectorRegistry
 
 from celery_strategies import Client, Tenant
-from celery_strategies.admin import (
-    JobSelector,
-    JobState,
-    Usage,
-    UsageByTenant,
-)
+from celery_strategies.admin import JobSelector, JobState, Usage, UsageByTenant
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.exporter import MetricsCollector

@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal, NamedTuple, TypeAlias, cast
 
-from celery_strategies.broker.constants import (
-    BROADCAST_PREFIX,
-    ID_SEPARATOR,
-    LAST_PRIORITY,
-)
+from celery_strategies.broker.constants import BROADCAST_PREFIX, ID_SEPARATOR, LAST_PRIORITY
 from celery_strategies.settings import ALL_TENANTS, DEFAULT_PRIORITY_STEPS, validate_name
 
 #: Every priority that Kombu supports, highest first.

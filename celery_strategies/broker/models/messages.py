@@ -9,11 +9,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias, cast
 
 from kombu.utils import json as kombu_json
 
-from celery_strategies.broker.constants import (
-    SEQUENCE_HEADER,
-    TRAILER_BYTE,
-    TRAILER_FIELD,
-)
+from celery_strategies.broker.constants import SEQUENCE_HEADER, TRAILER_BYTE, TRAILER_FIELD
 
 #: A decoded Kombu message: ``body``, ``headers``, ``properties``, ``content-type``, ``content-encoding``.
 Envelope: TypeAlias = dict[str, Any]

@@ -7,9 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple
 
-from celery_strategies.settings import (
-    LimitRule,
-)
+from celery_strategies.settings import LimitRule
 
 #: For how long a queue's next job must wait behind queues of a better rank until the queue counts as starving.
 STARVATION_SECONDS = 60

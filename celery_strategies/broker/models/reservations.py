@@ -7,11 +7,7 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from celery_strategies.broker.models.ids import (
-    DeliveryTag,
-    LimitId,
-    SubqueueId,
-)
+from celery_strategies.broker.models.ids import DeliveryTag, LimitId, SubqueueId
 
 
 class Reservation(NamedTuple):

@@ -8,12 +8,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
-from celery_strategies.broker.models.queues import (
-    parse_known_fields,
-)
-from celery_strategies.settings import (
-    MIN_HEARTBEAT_INTERVAL,
-)
+from celery_strategies.broker.models.queues import parse_known_fields
+from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL
 
 
 @dataclass(frozen=True)

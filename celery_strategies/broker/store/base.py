@@ -9,16 +9,10 @@ from typing import Any, Literal
 
 from redis.exceptions import NoScriptError
 
-from celery_strategies.broker.connection import (
-    Argument,
-    RedisConnection,
-    Reply,
-)
+from celery_strategies.broker.connection import Argument, RedisConnection, Reply
 from celery_strategies.broker.functions import Functions, FunctionUnavailableError
 from celery_strategies.broker.keys import DEFAULT_NAMES, Keys, KombuNames
-from celery_strategies.broker.models import (
-    QueueSpec,
-)
+from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.scripts import FUNCTION_SCRIPTS, load_library, load_script
 
 #: The number of members of a sorted set that one call reads or writes.

@@ -9,11 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain
 
-from celery_strategies.broker.connection import (
-    Argument,
-    Command,
-    ResponseError,
-)
+from celery_strategies.broker.connection import Argument, Command, ResponseError
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,

@@ -8,10 +8,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 
-from celery_strategies.broker.connection import (
-    Reply,
-    ResponseError,
-)
+from celery_strategies.broker.connection import Reply, ResponseError
 from celery_strategies.broker.constants import UNREGISTER_BATCH_SIZE
 from celery_strategies.broker.models import (
     DeliveryTag,

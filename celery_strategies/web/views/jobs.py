@@ -6,13 +6,7 @@ from itertools import islice
 
 from flask import Blueprint, Response, abort, request
 
-from celery_strategies.admin import (
-    AuditEntry,
-    JobPage,
-    JobSelector,
-    JobState,
-    Snapshot,
-)
+from celery_strategies.admin import AuditEntry, JobPage, JobSelector, JobState, Snapshot
 from celery_strategies.admin.formatting import format_audit_details
 from celery_strategies.admin.snapshot import JobCounts
 from celery_strategies.web.context import get_dashboard, get_snapshot

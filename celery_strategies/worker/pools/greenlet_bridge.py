@@ -15,11 +15,7 @@ from typing import Generic, TypeVar, cast
 from greenlet import getcurrent
 
 from celery_strategies.broker import upstream
-from celery_strategies.broker.connection import (
-    AbstractConnection,
-    RedisConnection,
-    Reply,
-)
+from celery_strategies.broker.connection import AbstractConnection, RedisConnection, Reply
 from celery_strategies.ipc.wakeup import WakeupPipe
 
 T = TypeVar("T")
