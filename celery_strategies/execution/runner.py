@@ -196,9 +196,8 @@ class TaskRunner(Consumer):
         self.hub = None
         self.connection_errors = (ConnectionLost,)
         self.timer = ImmediateTimer()
-        self.qos = QoS(
-            lambda **_: None, 0
-        )  # Slots do not prefetch, and a count of 0 never changes.
+        # Slots do not prefetch, and a count of 0 never changes.
+        self.qos = QoS(lambda **_: None, 0)
         self.controller = SimpleNamespace(state=state)  # Where Celery finds the revoked tasks.
         self.on_task_message: set[Callable[[Request], object]] = set()
         self.event_dispatcher: EventDispatcher | None = None

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from unittest.mock import MagicMock
 
 import pytest
 from celery import Celery
-from redis import Connection, RedisError, ResponseError
+from redis import Connection, Redis, RedisError, ResponseError
 
 from celery_strategies.broker import sentinel as sentinel_module
 from celery_strategies.broker.connect import Broker, split_failover_list
@@ -87,3 +88,20 @@ def test_a_repeated_call_copies_a_broadcast_message_once(start_redis, monkeypatc
             store.enqueue_broadcast("worker", message)
     [key] = server.client.scan_iter(_type="list")
     assert server.client.lrange(key, 0, -1) == ["b", "a"]
+
+
+def test_a_quiet_subscription_lasts_until_a_ping_goes_unanswered(
+    broker, proxy, watcher, monkeypatch
+):
+    monkeypatch.setattr(sentinel_module, "PING_INTERVAL", 0.01)
+    before, client = count_pings(broker), Redis.from_url(proxy.url)
+    with ThreadPoolExecutor() as threads, client, client.pubsub() as events:
+        listening = threads.submit(watcher._listen, MagicMock(), events)
+        wait_until(lambda: listening.done() or count_pings(broker) > before + 2, "three pings")
+        assert not listening.done()
+        proxy.blackhole()
+        listening.result(timeout=30)
+
+
+def count_pings(server) -> int:
+    return server.client.info("commandstats").get("cmdstat_ping", {}).get("calls", 0)
