@@ -177,6 +177,8 @@ def test_other_failed_jobs_have_a_budget_of_their_own(small_fleet: Fleet, starte
 
 
 def test_an_operator_can_raise_that_budget_until_redis_is_nearly_full(small_fleet: Fleet):
+    # Redis 7.4 counts Lua's heap as used memory, which varies around 2 MB. The default budget now holds 13 jobs.
+    small_fleet.client.config_set("maxmemory", 10_000_000)
     small_fleet.store.set_retention(Retention(max_bytes=100_000_000), [])
     for _ in range(150):
         give_up(small_fleet, 60_000)  # Raises if Redis is full.
