@@ -11,6 +11,7 @@ from typing import Any
 from celery import bootsteps
 from celery.utils.log import get_logger
 from celery.worker.consumer import Consumer, Control, Tasks
+from celery.worker.pidbox import gPidbox
 from kombu import Connection
 from kombu.asynchronous.timer import Entry
 from kombu.pools import ProducerPool
@@ -106,9 +107,7 @@ class SlotsStep(bootsteps.StartStopStep):
                 self._control = step
                 reply_over_own_connection(consumer, step.box.node)
                 if step.is_green:
-                    step.box.loop = partial(
-                        run_with_reconnect, step.box.loop, self.restorer.invalidate
-                    )
+                    step.box.loop = partial(run_with_reconnect, step.box, self.restorer.invalidate)
 
     def start(self, consumer: Consumer) -> None:
         """Install the remote control handlers, and start the timers.
@@ -224,9 +223,7 @@ def fail_over_if_unreachable(consumer: Consumer) -> None:
         consumer.connection_for_read().release()
 
 
-def run_with_reconnect(
-    pidbox_loop: Callable[[Consumer], None], on_error: Callable[[], None], consumer: Consumer
-) -> None:
+def run_with_reconnect(pidbox: gPidbox, on_error: Callable[[], None], consumer: Consumer) -> None:
     """Run a green worker's remote control loop, calling *on_error* and restarting after each connection error.
 
     A stock worker restarts the loop along with its task consumer. Here the task consumer reads nothing, and so never
@@ -235,12 +232,14 @@ def run_with_reconnect(
     while consumer.blueprint.state == bootsteps.RUN:
         try:
             with reconnect_on_temporary_errors():
-                pidbox_loop(consumer)
+                type(pidbox).loop(pidbox, consumer)
             return
         except consumer.connection_errors as error:
+            stop_requested = upstream.get_stop_event(pidbox)
             logger.warning("Remote control lost its connection (%s). Reconnecting", error)
             on_error()
-            time.sleep(1)
+            if stop_requested.wait(1):
+                return  # If Celery is reconnecting too, it starts a new loop.
 
 
 def check_pidbox_health(node: Any, context: WorkerContext) -> None:

@@ -40,6 +40,14 @@ def call_after(
     setattr(consumer, method_name, call_both)
 
 
+def get_stop_event(pidbox: object) -> threading.Event:
+    """Return the event by which Celery stops the latest remote control loop of a green worker.
+
+    ``tests/worker/test_green_control.py`` pins the private name.
+    """
+    return vars(pidbox)["_node_shutdown"]
+
+
 def forget_closed_sockets(cycle: Any) -> None:
     """Make the poller of Kombu's Redis transport drop its closed sockets. Kombu then registers their successors.
 

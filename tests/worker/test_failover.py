@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 from celery import bootsteps
+from celery.worker.pidbox import gPidbox
 from redis import ResponseError
 
 from celery_strategies.broker.connection import ConnectionLost
@@ -53,9 +54,15 @@ def test_only_a_temporary_refusal_counts_as_a_lost_connection(server):
         server.client.pipeline().set("text", "b").execute()
 
 
-def test_a_green_workers_remote_control_restarts_after_a_temporary_refusal(monkeypatch):
-    monkeypatch.setattr("celery_strategies.worker.slots.time", Mock())
-    loop = Mock(side_effect=[ResponseError("MISCONF Errors writing to the AOF file"), None])
-    consumer = Mock(blueprint=Mock(state=bootsteps.RUN), connection_errors=(OSError,))
-    run_with_reconnect(loop, Mock(), consumer)
-    assert loop.call_count == 2
+def test_a_green_workers_remote_control_restarts_after_a_temporary_refusal(app):
+    consumer = Mock(
+        app=app,
+        hostname="worker",
+        blueprint=Mock(state=bootsteps.RUN),
+        connection_errors=(OSError,),
+    )
+    consumer.connection = None  # Ends the loop once it has connected.
+    refusal = ResponseError("MISCONF Errors writing to the AOF file")
+    consumer.connection_for_read.side_effect = [refusal, app.connection_for_read()]
+    run_with_reconnect(gPidbox(consumer), Mock(), consumer)
+    assert consumer.connection_for_read.call_count == 2

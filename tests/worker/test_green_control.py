@@ -8,9 +8,11 @@ from unittest.mock import Mock
 
 import pytest
 from celery import Celery
+from celery.bootsteps import RUN
+from celery.worker.pidbox import gPidbox
 from kombu.utils import eventio
 
-from celery_strategies.worker.slots import check_pidbox_health
+from celery_strategies.worker.slots import check_pidbox_health, run_with_reconnect
 
 
 def build_context(servers=1, next_heartbeat_at=math.inf):
@@ -63,3 +65,12 @@ def test_a_dropped_socket_is_not_polled_any_more(start_redis, monkeypatch):
 
         subscriber.connect()  # As redis-py may do in its next health check.
         assert get_polled_after_listening() == {vars(subscriber)["_sock"].fileno()}
+
+
+def test_a_loop_that_celery_stops_between_two_attempts_does_not_start_again(app):
+    """After a failover, Celery reconnects too and starts a new loop. The two would close each other's channels."""
+    consumer = Mock(app=app, connection_errors=(OSError,), blueprint=Mock(state=RUN))
+    consumer.connection_for_read.side_effect = [OSError(), AssertionError("a second loop")]
+    pidbox = gPidbox(consumer)
+    run_with_reconnect(pidbox, lambda: pidbox.stop(consumer), consumer)
+    assert consumer.connection_for_read.call_count == 1
