@@ -161,13 +161,14 @@ class Client:
         return Backlog(*map(sum, zip(*parts, strict=True)))
 
     @_connected
-    def get_snapshot(self, usage_period: float = 300) -> Snapshot:
+    def get_snapshot(self, usage_period: float = 300, *, tenant: str | None = None) -> Snapshot:
         """Read the state of all workers, queues, tenants and limits. Under load, counts can be slightly inconsistent.
 
         Args:
             usage_period: The seconds that the usage of queues and tenants covers, at most a day.
+            tenant: A queue with thousands of waiting tenants lists only some. Make sure that this one is among them.
         """
-        return collect_snapshot(self.app, self.store, usage_period)
+        return collect_snapshot(self.app, self.store, usage_period, tenant=tenant)
 
     @_connected
     def get_usage_history(self, queue: str, period: float) -> list[UsageByTenant]:
@@ -294,7 +295,8 @@ class Client:
             JobNotFoundError: Neither the broker nor the result backend knows the id.
         """
         if job := self.get_job(task_id, timeout=timeout, **{"queue": queue} if queue else {}):
-            snapshot = snapshot or self.get_snapshot()
+            if not snapshot or any(each.unlisted for each in snapshot.queues.values()):
+                snapshot = self.get_snapshot(tenant=job.tenant)
             if job.queue not in snapshot.queues:
                 snapshot = collect_snapshot(self.app, self.store, thorough=True)
             return replace(explain_job(self.store, snapshot, job), job=job)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from celery import Celery
 
@@ -46,6 +47,8 @@ from celery_strategies.settings import LimitRule
 
 #: A database with more keys, such as results, is scanned for queues only on request.
 MAX_SCANNED_KEYS = 100_000
+#: The size of the sample in a snapshot that is taken for one tenant.
+SMALL_SAMPLE_SIZE = 20
 
 
 def collect_snapshot(
@@ -54,6 +57,7 @@ def collect_snapshot(
     usage_period: float = DEFAULT_PERIOD,
     *,
     thorough: bool = False,
+    tenant: str | None = None,
 ) -> Snapshot:
     """Read the state of all workers, queues and limits.
 
@@ -66,6 +70,7 @@ def collect_snapshot(
         usage_period: The seconds that the usage of queues and tenants covers, at most a day. Its start is rounded
             down: to a whole minute for up to 10 minutes, to 10 minutes for up to 2 hours, and otherwise to an hour.
         thorough: See :func:`find_declared_queues`.
+        tenant: Of a queue with too many tenants to list, read this one and few others.
 
     Returns:
         The snapshot, with workers and queues sorted by name.
@@ -74,12 +79,12 @@ def collect_snapshot(
         ValueError: The period is not positive, or is longer than a day.
     """
     declared = find_declared_queues(app, store, thorough=thorough)
+    read = partial(_collect_partition, app, declared, usage_period, tenant)
     if store.partitions.map is None:
-        return _collect_partition(app, store, declared, usage_period)
+        return read(store)
     cluster = get_cluster(app.connection_for_read())
     partitions = [
-        _read_partition(app, each, declared, cluster, usage_period)
-        for each in store.partitions.get_all()
+        _read_partition(each, cluster, declared, read) for each in store.partitions.get_all()
     ]
     mapped = store.partitions.map.names
     return merge_partitions(
@@ -88,7 +93,7 @@ def collect_snapshot(
 
 
 def _read_partition(
-    app: Celery, store: PartitionStore, declared: set[str], cluster: Cluster, usage_period: float
+    store: PartitionStore, cluster: Cluster, declared: set[str], read: Callable[..., Snapshot]
 ) -> Partition:
     """Read one partition of a cluster. Raise ConnectionLost only for the default one."""
     primary = snapshot = error = None
@@ -96,7 +101,7 @@ def _read_partition(
     with suppress(*CLUSTER_ERRORS):
         primary = str(cluster.get_primary(get_slot(store.keys.prefix)))
     try:
-        snapshot = _collect_partition(app, store, declared, usage_period)
+        snapshot = read(store)
         foreign = [name for name in snapshot.queues if not store.is_mapped(name)]
         unreported = {name: queries.count_unreported(store, name) for name in foreign}
     except ConnectionLost as lost:
@@ -115,21 +120,17 @@ def _is_in_use(partition: Partition) -> bool:
 
 
 def _collect_partition(
-    app: Celery, store: PartitionStore, declared: set[str], usage_period: float
+    app: Celery, declared: set[str], usage_period: float, tenant: str | None, store: PartitionStore
 ) -> Snapshot:
     """Read a single server, or one partition. A queue that is mapped elsewhere is included only if it is in use."""
     collector = _Collector(app, store)
-    options = collector.options
     consumed = {name for worker in collector.workers for name in worker.queues}
-    names = {*declared, *options, *consumed}
+    names = {*declared, *collector.options, *consumed}
     names.update(limit_id.queue for limit_id in collector.overrides if limit_id.queue)
     foreign = {name for name in names - consumed if not store.is_mapped(name)}
     specs = [QueueSpec(name, get_own_priorities(app, store, name)) for name in foreign]
     names -= foreign - queries.find_used_queues(store, specs)
-    queues = {
-        name: collector.collect_queue(name, options.get(name), usage_period)
-        for name in sorted(names)
-    }
+    queues = {name: collector.collect_queue(name, usage_period, tenant) for name in sorted(names)}
     task_limits = collector.collect_task_limits()
     retention = queries.get_retention(store)
     return Snapshot(
@@ -280,16 +281,21 @@ class _Collector:
                     if limit_id.scope == "tenant" and job.tenant:
                         self.jobs_by_limit[LimitId.for_tenant(None, job.tenant)].append(job)
 
-    def collect_queue(
-        self, name: str, stored_options: QueueOptions | None, usage_period: float
-    ) -> Queue:
-        """Read one queue. *stored_options* is None for a plain queue, which cannot have subqueues."""
+    def collect_queue(self, name: str, usage_period: float, tenant: str | None) -> Queue:
+        """Read one queue. A plain one has no stored options, and cannot have subqueues."""
         record = queries.get_queue(
             self.store, name, get_own_priorities(self.app, self.store, name), self.now
         )
-        subqueues = queries.get_subqueues(self.store, name) if stored_options else []
-        options = stored_options or QueueOptions()
-        sequences = record.stopped.items() if options.stop_at_failure else ()
+        options = self.options.get(name, QueueOptions())
+        counters, intervals = get_usage(self.store, name, self.now, usage_period)
+        usage = UsageByTenant.add_up(intervals).keep_heaviest(MAX_USAGE_NAMES)
+        named = {None, tenant, *usage.tenants, *record.weight_overrides, *options.tenant_limits}
+        named.update(job.tenant for job in self.jobs_by_queue[name])
+        named.update(each.name for each in self.overrides if each.scope in ("tenant", "overall"))
+        size, subqueues = SMALL_SAMPLE_SIZE if tenant else None, []
+        if name in self.options:
+            subqueues = queries.sample_subqueues(self.store, name, named, size)
+        sequences = queries.get_stopped(self.store, name).items() if options.stop_at_failure else ()
         stopped = [StoppedSequence(name, *each, has_failed) for each, has_failed in sequences]
         self.stopped_limit_ids.update(each.limit_id for each in stopped)
         record = record._replace(
@@ -299,13 +305,11 @@ class _Collector:
         stopping_jobs = sum(each.has_failed for each in stopped)
         self._add_limit_backlogs(name, record.kombu_lists + subqueues)
         [limit] = self._collect_limits([LimitId.for_queue(name)], options)
-        counters, intervals = get_usage(self.store, name, self.now, usage_period)
-        usage = UsageByTenant.add_up(intervals).keep_heaviest(MAX_USAGE_NAMES)
         tenants = self._collect_tenants(name, options, record, subqueues, usage)
 
         states = Counter[JobState]()
         for job_list in record.kombu_lists + subqueues:
-            states[get_queued_state(name, job_list, self.paused)] += job_list.length
+            states[get_queued_state(name, job_list, self.paused)] += job_list.total
         counts = JobCounts(
             waiting=states[JobState.WAITING],
             scheduled=record.scheduled,
@@ -370,11 +374,15 @@ class _Collector:
 
     def _add_limit_backlogs(self, queue: str, job_lists: list[JobList]) -> None:
         """Count throttled jobs toward their task limit, and other jobs toward their queue and tenant limits."""
+        waiters = {(each.throttled_by, each.tenant) for each in job_lists}
+        tenants = Counter(limit_id for limit_id, _ in waiters)
         for job_list in job_lists:
             if limit_id := job_list.throttled_by or job_list.blocked_by:
-                self.backlog_by_limit[limit_id] += job_list.length
+                # A limit that holds back only one tenant of a sample is probably that tenant's own.
+                is_shared = tenants[limit_id] > 1
+                self.backlog_by_limit[limit_id] += job_list.total if is_shared else job_list.length
                 continue
-            self.backlog_by_limit[LimitId.for_queue(queue)] += job_list.length
+            self.backlog_by_limit[LimitId.for_queue(queue)] += job_list.total
             if job_list.tenant is not None:
                 self.backlog_by_limit[LimitId.for_tenant(queue, job_list.tenant)] += job_list.length
                 self.backlog_by_limit[LimitId.for_tenant(None, job_list.tenant)] += job_list.length
@@ -398,7 +406,7 @@ class _Collector:
         for subqueue in subqueues:
             state = get_queued_state(queue, subqueue, self.paused)
             counts[subqueue.tenant, state] += subqueue.length
-        weights = record.weights | record.weight_overrides
+        weights = queries.get_weights(self.store, queue, subqueues) | record.weight_overrides
         weights |= self._read_running_weights(queue, options, weights)
         tenants = [
             TenantState(

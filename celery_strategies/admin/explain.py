@@ -284,7 +284,7 @@ class _Explainer:
         """Return the number of a queue's fetchable jobs that are more urgent than a priority."""
         lists = [each for each in queue.kombu_lists if not each.blocked_by]
         lists += self._get_eligible_subqueues(queue)
-        return sum(each.length for each in lists if each.priority < priority)
+        return sum(each.total for each in lists if each.priority < priority)
 
     def check_fair_share(self) -> Iterator[str]:
         """Report the tenants that hold fewer slots for their weight, and else those whose turn comes first."""
@@ -299,18 +299,19 @@ class _Explainer:
         tenant = self.queue.tenants[own.tenant]
         others = [self.queue.tenants[name] for name in turns if name != own.tenant]
         others.sort(key=lambda other: turns[other.name])
+        at_least = ", at least" if self.queue.unlisted else ""
         if preferred := [other for other in others if is_passed_over(tenant, other)]:
             names = [f"{format_tenant(each.name)} ({each.running} running)" for each in preferred]
             yield (
                 f"{format_tenant(tenant.name)} has {format_count(tenant.running, 'running job')}, "
-                f"which is more than its share, so it waits for {_format_names(names)}"
+                f"which is more than its share, so it waits for {_format_names(names)}{at_least}"
             )
         elif ahead := [
             format_tenant(other.name)
             for other in others
             if turns[other.name] < turns[tenant.name] and not is_passed_over(other, tenant)
         ]:
-            yield f"{format_tenant(tenant.name)} is served after {_format_names(ahead)}"
+            yield f"{format_tenant(tenant.name)} is served after {_format_names(ahead)}{at_least}"
 
     def check_limits(self) -> Iterator[str]:
         """Report exhausted limits, and the running jobs that fill them."""

@@ -243,8 +243,8 @@ class MetricsCollector(Collector):
         tenants = list(queue.tenants.values()) if queue.has_tenants else []
         for tenant in tenants[: self.max_series]:
             yield "tenant_backlog", (queue.name, _get_label(tenant.name)), tenant.backlog
-        if others := tenants[self.max_series :]:
-            backlog = sum(tenant.backlog for tenant in others)
+        if (others := tenants[self.max_series :]) or queue.unlisted:
+            backlog = queue.unlisted + sum(tenant.backlog for tenant in others)
             yield "tenant_backlog", (queue.name, OTHERS), backlog
 
     def _iter_usage_samples(self, snapshot: Snapshot, queue: Queue) -> Iterator[_Sample]:

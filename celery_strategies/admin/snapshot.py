@@ -51,7 +51,7 @@ class Wait(NamedTuple):
     """
 
     seconds: float
-    #: True if the producer has not recorded the time, so that it is only known since when the job has been next.
+    #: True if a job may be older: its producer has not recorded the time, or its tenant was not read.
     is_lower_bound: bool = False
 
     @property
@@ -226,6 +226,7 @@ class Queue:
     kombu_lists: list[JobList]
     subqueues: list[JobList]
     #: Those with jobs, usage, a weight override, a limit override or a pause. Paused ones first, then by backlog.
+    #: Of thousands with jobs, only the running, the largest and a sample are here: see ``unlisted``.
     tenants: dict[str | None, TenantState]
     running_jobs: list[RunningJob]
     #: The live workers with the highest consumer priority. A stopping worker fetches nothing, and is left out.
@@ -272,9 +273,14 @@ class Queue:
         return sum(job_list.length for job_list in self.kombu_lists)
 
     @property
+    def unlisted(self) -> int:
+        """The number of queued jobs of the tenants that ``tenants`` lacks. Their states in ``counts`` are estimates."""
+        return sum(subqueue.unlisted for subqueue in self.subqueues)
+
+    @property
     def hidden_from_stock_workers(self) -> int:
         """The number of queued and scheduled jobs outside Kombu's lists."""
-        return self.counts.scheduled + sum(subqueue.length for subqueue in self.subqueues)
+        return self.counts.scheduled + sum(subqueue.total for subqueue in self.subqueues)
 
     @cached_property
     def fair_shares(self) -> dict[str | None, float]:
@@ -286,6 +292,9 @@ class Queue:
                 demands.append((demand, tenant))
         slots_left = float(self.counts.running)
         weight_left = sum(tenant.weight for _, tenant in demands)
+        weight_left += sum(
+            each.unlisted / each.length for each in self.subqueues if not each.is_blocked
+        )
         shares = {}
         # Smallest demand per weight first, so that an unused share passes to the remaining tenants.
         for demand, tenant in sorted(demands, key=lambda item: item[0] / item[1].weight):
@@ -465,7 +474,7 @@ class Snapshot:
         orphaned = sum(not job.worker_is_alive for job in queue.running_jobs)
         if queue.options.single_active and orphaned < queue.counts.running:
             return 0
-        ready = (
+        ready: float = (
             queue.due
             + orphaned
             + sum(each.length for each in queue.kombu_lists if not each.blocked_by)
@@ -478,9 +487,9 @@ class Snapshot:
                 if limit.id not in capacities:
                     capacities[limit.id] = limit.get_scaling_capacity(self.now)
             startable = int(min(subqueue.length, *(capacities[limit.id] for limit in limits)))
-            ready += startable
+            ready += startable * (1 if subqueue.waits_for else subqueue.total / subqueue.length)
             for limit in limits:
                 capacities[limit.id] -= startable
         if queue.options.single_active:
             ready = min(ready, 1)
-        return int(min(ready, queue.limit.get_scaling_capacity(self.now)))
+        return round(min(ready, queue.limit.get_scaling_capacity(self.now)))

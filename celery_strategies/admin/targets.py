@@ -1,4 +1,4 @@
-"""Check the names in a target. A snapshot, which is slow in a flood, is taken only for a name that seems mistyped."""
+"""Check the names in a target. A snapshot is taken only for a name that seems mistyped."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def check_tenant(stores: list[PartitionStore], target: Target) -> str | None:
     }
     if tenant in known or any(count_backlog(*each, [0], tenant, "").total for each in queues):
         return None
-    known.update(other.tenant for each in queues for other in queries.get_subqueue_index(*each))
+    known.update(*(queries.sample_tenants(*each)[0] for each in queues))
     matches = get_close_matches(tenant, filter(None, known - {tenant}), n=1)
     hint = f"; did you mean {matches[0]}?" if matches else ""
     return f"{tenant} has no queued or running jobs in {target.queue or 'any queue'}{hint}"

@@ -42,7 +42,7 @@ def add_waits(reader: MessageReader, queue: Queue, record: QueueRecord, now: flo
                 stalled_seconds = max(0, now - next_since)
                 age = age or Wait(stalled_seconds, is_lower_bound=True)
         ages[job_list] = age
-    queue_ages = [ages[each] for each in ready]
+    queue_ages = [ages[each] for each in ready] + [None for each in ready if each.unlisted]
     if record.first_due is not None and not queue.limit.paused_until:
         queue_ages.append(Wait(max(0, now - record.first_due)))
     by_tenant = defaultdict[str | None, set[JobList]](set)

@@ -68,6 +68,8 @@ LAYOUT_ERROR = (
 
 # Fair share
 
+#: The classifier notes a tenant whose subqueue grows to 2 to the power of this. See ``note_if_large``.
+MIN_LARGE_LEVEL = 7
 #: Virtual times are integers, which Redis parses much faster than fractions. One job (or, when sharing by time, one
 #: second) at weight 1 takes ``TURN_UNITS * TIE_RANGE``. Every weight up to 16 divides ``TURN_UNITS``, so equal shares
 #: tie exactly, and the remainder modulo ``TIE_RANGE`` breaks the tie.

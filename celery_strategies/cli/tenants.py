@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import click
 
-from celery_strategies.admin import Client, Usage, UsageByTenant
+from celery_strategies.admin import Client, Usage, UsageByTenant, shorten_name
 from celery_strategies.admin.checks.crowding import find_crowding
 from celery_strategies.admin.formatting import (
     OTHERS,
@@ -31,6 +31,7 @@ from celery_strategies.cli.options import (
     max_rows_option,
     pass_client,
     queue_option,
+    tenant_option,
 )
 from celery_strategies.cli.output import Cell, print_json, print_line, print_table
 
@@ -39,6 +40,7 @@ STATES = ("waiting", "throttled", "paused", "running")
 
 @click.command(epilog=format_example("tenants --queue reports --last 2h"))
 @queue_option
+@tenant_option
 @click.option(
     "--last",
     "period",
@@ -51,16 +53,25 @@ STATES = ("waiting", "throttled", "paused", "running")
 @json_option
 @pass_client
 def tenants(
-    client: Client, period: float, max_rows: int, as_json: bool, queue: str | None = None
+    client: Client,
+    period: float,
+    max_rows: int,
+    as_json: bool,
+    queue: str | None = None,
+    tenant: str | None = None,
 ) -> None:
     """Show the job counts and the usage of each tenant, in all queues or in one."""
-    snapshot = client.get_snapshot(period)
+    snapshot = client.get_snapshot(period, tenant=tenant)
     queues = snapshot.select_tenant_queues(queue)
     usage = UsageByTenant.add_up(each.usage for each in queues)
-    rows = build_rows(queues, usage)
+    rows = [row for row in build_rows(queues, usage) if tenant in (None, row.name)]
     rows.sort(key=lambda row: (not _format_by_queue(row, _format_pause), -row.count("backlog")))
+    for each in queues:
+        if each.unlisted and not tenant:
+            note = f"The others have {format_count(each.unlisted)}. To see one, use --tenant."
+            print_line(f"{each.name} has too many tenants to list. {note}", err=as_json)
     if as_json:
-        others = [] if usage.others.is_empty else [TenantRow(OTHERS, usage.others, {})]
+        others = [] if tenant or usage.others.is_empty else [TenantRow(OTHERS, usage.others, {})]
         print_json([_describe_tenant(row, usage) for row in rows + others])
         return
     if not queues:
@@ -75,7 +86,7 @@ def tenants(
         headers = ("tenant", *STATES, "wait", "weight", "limit", "")
         print_table(headers, list(map(_format_jobs, rows)), max_rows)
     if not usage.total.is_empty:
-        _print_usage(scope, usage, max_rows)
+        _print_usage(scope, usage, max_rows, tenant)
     for crowding in find_crowding(snapshot):
         if queue in (None, crowding.queue, *(waiter.queue for waiter in crowding.waiters)):
             click.echo()
@@ -109,7 +120,7 @@ def _describe_usage(whole: UsageByTenant, usage: Usage) -> dict[str, object]:
     }
 
 
-def _print_usage(scope: str, whole: UsageByTenant, max_rows: int) -> None:
+def _print_usage(scope: str, whole: UsageByTenant, max_rows: int, tenant: str | None) -> None:
     """Print the table of usage, heaviest tenant first. The rows that do not fit are summed."""
     click.echo()
     print_line(
@@ -119,6 +130,8 @@ def _print_usage(scope: str, whole: UsageByTenant, max_rows: int) -> None:
     parts = [(format_tenant(name), usage) for name, usage in shown.tenants.items()]
     if not shown.others.is_empty:
         parts.append((OTHERS, shown.others))
+    if tenant:
+        parts = [(tenant, usage)] if (usage := whole.tenants.get(shorten_name(tenant))) else []
     rows: list[tuple[Cell, ...]] = [
         (
             name,

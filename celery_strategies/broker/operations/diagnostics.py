@@ -8,7 +8,7 @@ from collections import defaultdict
 
 from celery_strategies.broker.batching import scan_keys
 from celery_strategies.broker.models import QueueOptions, QueueSpec, SubqueueId, WorkerInfo
-from celery_strategies.broker.operations.queries import get_subqueues
+from celery_strategies.broker.operations.queries import get_subqueue_index
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.store import Store
 
@@ -78,15 +78,14 @@ def probe_client_tracking(store: Store) -> None:
 
 def find_unindexed_subqueues(store: Store) -> dict[str, list[tuple[int, SubqueueId]]]:
     """Return, for every queue that has subqueues, the (priority, subqueue) pairs that its index lacks."""
-    existing = defaultdict[str, dict[str, tuple[int, SubqueueId]]](dict)
+    existing = defaultdict[str, dict[tuple[int, SubqueueId], None]](dict)
     for key in scan_keys(store, store.keys.jobs_pattern()):
         if parsed := store.keys.parse_jobs(key):
-            queue, priority, subqueue = parsed
-            existing[queue][key] = priority, subqueue
-    for queue, by_key in existing.items():
-        for indexed in get_subqueues(store, queue):
-            by_key.pop(indexed.key, None)
-    return {queue: list(by_key.values()) for queue, by_key in existing.items()}
+            existing[parsed[0]][parsed[1:]] = None
+    for queue, unindexed in existing.items():
+        for indexed in get_subqueue_index(store, queue):
+            unindexed.pop((indexed.priority, indexed.subqueue), None)
+    return {queue: list(unindexed) for queue, unindexed in existing.items()}
 
 
 def find_unregistered_workers(store: Store) -> set[str]:

@@ -5,8 +5,11 @@ Times are Unix timestamps in seconds, by the Redis clock. The queries are not at
 
 from __future__ import annotations
 
+import json
 import math
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from itertools import accumulate
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from celery_strategies.broker import constants
@@ -29,6 +32,12 @@ from celery_strategies.utils import is_number
 ListKind: TypeAlias = Literal["kombu", "due", "scanned", "jobs"]
 #: In fetch order.
 SUBQUEUE_LISTS: tuple[ListKind, ...] = ("due", "scanned", "jobs")
+#: Of a queue with more subqueues than this, a snapshot reads a sample of about ``SAMPLE_SIZE`` tenants.
+MAX_SUBQUEUES, SAMPLE_SIZE = 3000, 1000
+#: The fields that ``note_if_large`` in ``_classifier.lua`` writes.
+LARGE_FIELDS = [
+    f"large:{level}:{n:x}" for level in range(constants.MIN_LARGE_LEVEL, 25) for n in range(16)
+]
 
 
 class JobList(NamedTuple):
@@ -50,6 +59,13 @@ class JobList(NamedTuple):
     blocked_by: LimitId | None = None
     #: Whether ``throttled_by`` is the pause or the back-off of a task, and has ended.
     is_resumed: bool = False
+    #: In a sample, how many jobs of the tenants that were not read are taken to be in the same state as these.
+    unlisted: int = 0
+
+    @property
+    def total(self) -> int:
+        """The number of jobs that the list has, or stands for."""
+        return self.length + self.unlisted
 
     @property
     def waits_for(self) -> LimitId | None:
@@ -71,6 +87,11 @@ class JobList(NamedTuple):
         """A sort key for the lists of one tenant and priority, as ``select_subqueue`` in ``_dequeue.lua`` has them."""
         is_first = self.kind == "due" and not self.throttled_by
         return 0 if is_first else self.unblocked_at, (*SUBQUEUE_LISTS, "kombu").index(self.kind)
+
+    @property
+    def part(self) -> tuple[int, bool]:
+        """The subqueue's priority, and whether the index has it among those that wait for a limit."""
+        return self.priority, self.is_blocked or bool(self.throttled_by)
 
     @property
     def is_blocked(self) -> bool:
@@ -97,12 +118,8 @@ class QueueRecord(NamedTuple):
     next_job: tuple[str, float] | None
     #: The id of the worker that holds the single active consumer lock.
     lock_owner: str | None
-    #: Weights by tenant, from message headers.
-    weights: dict[str | None, float]
     #: Weights by tenant, set by an operator.
     weight_overrides: dict[str | None, float]
-    #: By tenant and priority, for each stopped sequence: whether its job has failed, rather than lost its worker.
-    stopped: dict[tuple[str | None, int], bool]
 
 
 def get_time(store: Store) -> float:
@@ -242,24 +259,9 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -
         if due
         else ()
     )
-    state = {
-        field.decode(errors="replace"): value.decode()
-        for field, value in store.scan_items("HSCAN", store.keys.state(queue))
-    }
-    weights: dict[str | None, float] = {}
-    overrides, stopped = {}, {}
-    # If a tenant has several weights, that of its highest priority wins.
-    for field in sorted(state):
-        kind, _, suffix = field.partition(":")
-        if kind == "weight":
-            _priority, _, tenant = suffix.partition(":")
-            weights.setdefault(SubqueueId.parse(tenant).tenant, float(state[field]))
-        elif kind == "weight_override":
-            overrides[SubqueueId.parse(suffix).tenant] = float(state[field])
-        elif kind == "stopped":
-            priority, _, tenant = suffix.partition(":")
-            # The value is the entry id of a failed job, or a delivery tag. Only a tag has colons.
-            stopped[tenant or None, int(priority)] = ":" not in state[field]
+    fields = ("next_job", "next_job_since", "lock_owner", "lock_renewed_at", "weight_overrides")
+    state = _read_state(store, queue, ["evicted", *fields])
+    overrides = json.loads(state.get("weight_overrides", "{}"))
     is_locked = abs(1000 * now - float(state.get("lock_renewed_at", 0))) < constants.LOCK_TTL_MS
     return QueueRecord(
         kombu_lists=get_kombu_lists(store, queue, priorities),
@@ -274,10 +276,33 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -
         if state.keys() >= {"next_job", "next_job_since"}
         else None,
         lock_owner=state.get("lock_owner") if is_locked else None,
-        weights=weights,
-        weight_overrides=overrides,
-        stopped=stopped,
+        weight_overrides={name: float(weight) for name, weight in overrides.items()},
     )
+
+
+def _read_state(store: Store, queue: str, fields: Sequence[str]) -> dict[str, str]:
+    """Return those of some fields that a queue's state hash has."""
+    values = store.connection.execute("HMGET", store.keys.state(queue), *fields) if fields else ()
+    pairs = zip(fields, values, strict=True)
+    return {field: value.decode(errors="replace") for field, value in pairs if value}
+
+
+def get_weights(store: Store, queue: str, subqueues: Iterable[JobList]) -> dict[str | None, float]:
+    """Return the weight headers of the subqueues' tenants. Of several, that of the highest priority wins."""
+    tenants = {f"weight:{each.priority}:{each.tenant or ''}": each.tenant for each in subqueues}
+    state = _read_state(store, queue, sorted(tenants, reverse=True))
+    return {tenants[field]: float(weight) for field, weight in state.items()}
+
+
+def get_stopped(store: Store, queue: str) -> dict[tuple[str | None, int], bool]:
+    """Return by tenant and priority whether the job of each stopped sequence has failed, or else lost its worker."""
+    stopped = {}
+    for field, cause in store.scan_items("HSCAN", store.keys.state(queue)):
+        if field.startswith(b"stopped:"):
+            _, priority, tenant = field.decode(errors="replace").split(":", 2)
+            # The cause is the entry id of a failed job, or a delivery tag. Only a tag has colons.
+            stopped[tenant or None, int(priority)] = b":" not in cause
+    return stopped
 
 
 def get_kombu_lists(store: Store, queue: str, priorities: Iterable[int]) -> list[JobList]:
@@ -301,6 +326,56 @@ def get_subqueues(store: Store, queue: str) -> list[JobList]:
     return measure_subqueues(store, queue, get_subqueue_index(store, queue))
 
 
+def sample_tenants(
+    store: Store, queue: str, size: int | None = None, extra: int = 0
+) -> tuple[set[str | None], Counter[tuple[int, bool]]]:
+    """Return about *size* tenants: of each priority, those that go next and some that wait for a limit.
+
+    Each ``JobList.part`` gives *extra* more. The second result is the number of subqueues in each part.
+    """
+    ranges = {
+        (priority, is_blocked): (store.keys.subqueues(queue, priority), *scores)
+        for priority in ALL_PRIORITIES
+        for is_blocked, scores in ((False, ("-inf", "(inf")), (True, ("inf", "inf")))
+    }
+    replies = execute_batched(store, [("ZCOUNT", *each) for each in ranges.values()])
+    counts = +Counter(dict(zip(ranges, replies, strict=True)))
+    share = math.ceil((size or SAMPLE_SIZE) / max(1, len(counts))) + extra
+    commands = [("ZRANGEBYSCORE", *ranges[each], "LIMIT", 0, share) for each in counts]
+    members = (member for reply in execute_batched(store, commands) for member in reply)
+    return {SubqueueId.parse(each.decode(errors="replace")).tenant for each in members}, counts
+
+
+def sample_subqueues(
+    store: Store, queue: str, named: Collection[str | None], size: int | None = None
+) -> list[JobList]:
+    """Return what :func:`get_subqueues` does, unless there are too many.
+
+    In that case, return the lists of the *named* tenants, of the largest, and of a sample. The jobs of all other
+    tenants are divided among the lists of the sample, as ``unlisted``.
+    """
+    indexes = [("ZCARD", store.keys.subqueues(queue, each)) for each in ALL_PRIORITIES]
+    if sum(execute_batched(store, indexes)) <= MAX_SUBQUEUES:
+        return get_subqueues(store, queue)
+    state = _read_state(store, queue, ["size", *LARGE_FIELDS])
+    total, named = int(state.pop("size", 0)), {*named, *state.values()}
+    sample, counts = sample_tenants(store, queue, size, extra=len(named))
+    index = get_subqueue_index(store, queue, sample | named)
+    lists = measure_subqueues(store, queue, sorted(index, key=lambda each: each.part))
+    # The named tenants are not typical. Any other list stands for the unread subqueues of its part.
+    typical = Counter(each.part for each in index if each.tenant not in named)
+    unread = counts - Counter(each.part for each in index)
+    weights = [
+        0 if each.tenant in named else each.length * unread[each.part] / typical[each.part]
+        for each in lists
+    ]
+    if unread and not any(weights):
+        weights = [each.length for each in lists]
+    scale = max(0, total - sum(each.length for each in lists)) / (sum(weights) or 1)
+    ends = [round(scale * each) for each in accumulate(weights, initial=0)]
+    return [each._replace(unlisted=ends[i + 1] - ends[i]) for i, each in enumerate(lists)]
+
+
 def measure_subqueues(store: Store, queue: str, subqueues: Iterable[JobList]) -> list[JobList]:
     """Return the non-empty lists of some results of :func:`get_subqueue_index`, each subqueue's in fetch order."""
     lists = [
@@ -311,19 +386,27 @@ def measure_subqueues(store: Store, queue: str, subqueues: Iterable[JobList]) ->
     return measure_lists(store, lists)
 
 
-def get_subqueue_index(store: Store, queue: str) -> list[JobList]:
-    """Return the last list of each indexed subqueue of a queue. Its length is not read, and is 0."""
-    # A dict, because ZSCAN may return a member twice.
-    finish_times = {
-        (priority, SubqueueId.parse(member.decode(errors="replace"))): float(score)
-        for priority in ALL_PRIORITIES
-        for member, score in store.scan_items("ZSCAN", store.keys.subqueues(queue, priority))
-    }
+def get_subqueue_index(
+    store: Store, queue: str, tenants: Collection[str | None] = ()
+) -> list[JobList]:
+    """Return the last list of each indexed subqueue of a queue, or of some tenants. Its length is 0: it is not read."""
+    finish_times, names = {}, [(each or "").encode() for each in tenants]
+    for priority in ALL_PRIORITIES:
+        key = store.keys.subqueues(queue, priority)
+        scores = store.scan_items("ZSCAN", key)
+        fields = [f"throttled_jobs:{priority}:{each or ''}" for each in tenants]
+        if tenants and not _read_state(store, queue, fields):
+            scores = zip(names, store.connection.execute("ZMSCORE", key, *names), strict=True)
+        for member, score in scores:
+            subqueue = SubqueueId.parse(member.decode(errors="replace"))
+            if score and (not tenants or subqueue.tenant in tenants):
+                finish_times[priority, subqueue] = float(score)
     busy = {priority for (priority, _), score in finish_times.items() if score == -math.inf}
     for priority in busy:  # See lua/fair_share/_fair_share.lua.
         for entry, _ in store.scan_items("ZSCAN", store.keys.loads(queue, priority)):
             finish_time, _, _, tenant = entry.decode(errors="replace").split(" ", 3)
-            finish_times[priority, SubqueueId.parse(tenant)] = float(finish_time)
+            if (priority, subqueue := SubqueueId.parse(tenant)) in finish_times:
+                finish_times[priority, subqueue] = float(finish_time)
     throttled = [(priority, subqueue) for priority, subqueue in finish_times if subqueue.limit]
     unblocked = execute_batched(
         store,

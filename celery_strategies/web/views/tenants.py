@@ -9,7 +9,7 @@ from celery_strategies.admin.checks.crowding import check_crowding, find_crowdin
 from celery_strategies.admin.tenants import TenantRow, build_rows
 from celery_strategies.web import columns
 from celery_strategies.web.charts import Charts
-from celery_strategies.web.context import get_snapshot
+from celery_strategies.web.context import get_dashboard, get_snapshot
 from celery_strategies.web.rendering import render
 from celery_strategies.web.tables import build_table
 
@@ -36,6 +36,9 @@ def show_tenant() -> Response:
     snapshot, name = get_snapshot(), request.args["name"]
     charts = Charts(snapshot, default=DEFAULT_CHART_PERIOD)
     queues = snapshot.select_tenant_queues()
+    if any(queue.unlisted for queue in queues):
+        with get_dashboard().open_client() as client:
+            queues = client.get_snapshot(tenant=name).select_tenant_queues()
     live = {queue.name: queue.tenants[name] for queue in queues if name in queue.tenants}
     row = TenantRow(name, charts.whole.tenants.get(shorten_name(name)), live)
     findings = [each for each in check_crowding(snapshot) if each.target.get("tenant") == name]

@@ -22,6 +22,15 @@ local function read_plan(tenant, envelope, options, earlier, is_due)
   return has_plan and require('plans').read(envelope, options, earlier, is_due) or earlier
 end
 
+-- Note a tenant whose subqueue has just grown past a power of two, so that a snapshot finds a flood among any number of
+-- tenants. Each power has 16 fields, so only a tenant about as large can take another's place.
+local function note_if_large(queue, tenant, length, added)
+  local level = select(2, math.frexp(length)) - 1
+  if level >= constants.MIN_LARGE_LEVEL and length - added < 2 ^ level then
+    call('HSET', keys.state(queue), 'large:' .. level .. ':' .. redis.sha1hex(tenant):sub(1, 1), tenant)
+  end
+end
+
 -- The messages of one call that are bound for the back of their tenants' subqueues.
 local Batch = {}
 Batch.__index = Batch
@@ -38,9 +47,11 @@ function Batch:flush()
   for _, list in ipairs(self.lists) do
     local tenant = list.tenant
     fair_share.record_weight(queue, priority, tenant, list.weight, list.is_weight_old)
-    if call('LPUSH', keys.jobs(queue, priority, tenant), unpack(list)) == #list then
+    local length = call('LPUSH', keys.jobs(queue, priority, tenant), unpack(list))
+    if length == #list then
       subqueues.register(queue, priority, tenant)
     end
+    note_if_large(queue, tenant, length, #list)
     if list.plan then
       require('plans').record(tenant, list.plan, self.options)
     end

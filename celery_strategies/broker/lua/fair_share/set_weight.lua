@@ -16,6 +16,10 @@ if weight then
 else
   call('HDEL', keys.state(queue), 'weight_override:' .. tenant)
 end
+-- A copy in one field, so that a snapshot need not scan the hash.
+local overrides = cjson.decode(call('HGET', keys.state(queue), 'weight_overrides') or '{}')
+overrides[tenant] = weight and ARGV[4]
+call('HSET', keys.state(queue), 'weight_overrides', cjson.encode(overrides))
 for priority = 0, constants.LAST_PRIORITY do
   fair_share.adjust(queue, priority, tenant, fair_share.get_stride(queue, priority, tenant) - old_strides[priority])
 end
