@@ -5,6 +5,7 @@ upkeep      the Redis CPU time for 1,000 workers of 16 busy slots and a heartbea
 queues      the commands that a real, idle worker with 300 queues causes, including those in scripts
 recovery    the Redis time for recovering a dead worker, by the number of its jobs
 flood       how soon a tenant's job starts behind 500,000 jobs of another, which were queued while no worker ran
+tenants     the Redis CPU time for each job of a backlog that belongs to 10, 1,000 or 100,000 tenants
 partitions  the Redis CPU time for each job on a single server, and on the busiest shard of three
 """
 
@@ -27,6 +28,7 @@ from kombu import Connection
 from benchmarks.tables import format_table, write_sections
 from benchmarks.workers import STARTS_KEY, run_redis, run_worker
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
+from celery_strategies.broker.operations.lookup import count_backlog
 from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.usage.storage import get_usage
@@ -59,14 +61,15 @@ def get_longest_call_ms(server: RedisServer) -> float:
     return max((entry["duration"] for entry in entries), default=1000) / 1000
 
 
-def fill(server: RedisServer, count: int, tenant: str, task: str = "job") -> None:
-    """Push copies of a stock producer's message to the queue ``jobs``."""
+def fill(server: RedisServer, count: int, *tenants: str, task: str = "job") -> None:
+    """Push copies of a stock producer's message to the queue ``jobs``, for each of the tenants in turn."""
     with Celery(broker=server.url) as app:
-        task_id = app.send_task(task, (0, 0), queue="model", headers={"fair_key": tenant}).id
+        task_id = app.send_task(task, (0, 0), queue="model", headers={"fair_key": "TENANT"}).id
     model: Any = server.client.rpop("model")
     for start in range(0, count, 1000):
         copies = (
-            model.replace(task_id, str(uuid.uuid4())) for _ in range(min(1000, count - start))
+            model.replace(task_id, str(uuid.uuid4())).replace("TENANT", tenants[n % len(tenants)])
+            for n in range(start, min(count, start + 1000))
         )
         server.client.lpush("jobs", *copies)
 
@@ -183,7 +186,7 @@ def measure_flood(count: int = 500_000, *, rounds: int) -> Figures:
     for _ in range(rounds):
         with run_redis() as server:
             fill(server, count, "whale")
-            fill(server, 1, "minnow", "logged_job")
+            fill(server, 1, "minnow", task="logged_job")
             server.client.slowlog_reset()
             with run_worker(server, 4, **RECOMMENDED):
                 ready_at = time.time()
@@ -193,6 +196,41 @@ def measure_flood(count: int = 500_000, *, rounds: int) -> Figures:
             waits.append(float(started_at) - ready_at)
             longest.append(get_longest_call_ms(server))
     return {"seconds from ready to start": median(waits), "longest call, ms": median(longest)}
+
+
+def measure_job(tenants: int, backlog: int = 200_000, count: int = 15_000) -> tuple[float, float]:
+    """Return the Redis CPU microseconds for sorting a job of a backlog by tenant, and for running it."""
+    with run_redis() as server, closing(open_store(Connection(server.url))) as store:
+        fill(server, backlog, *(f"tenant-{number:06}" for number in range(tenants)))
+        store.set_queue_options("jobs", FAIR)
+        before = get_redis_cpu_time(server)
+        while store.classify("benchmark", QueueSpec("jobs")):
+            pass
+        sorting = (get_redis_cpu_time(server) - before) / backlog
+
+        def count_left() -> int:
+            return count_backlog(store, "jobs", [0], None, "").queued
+
+        def run_until(left: int) -> tuple[int, float]:
+            wait_until(lambda: count_left() <= left, "the jobs run", 300, 0.1)
+            return count_left(), get_redis_cpu_time(server)
+
+        with run_worker(server, 4, **RECOMMENDED):
+            first, before = run_until(backlog - 1000)
+            last, after = run_until(first - count)
+    return sorting * 1e6, (after - before) / (first - last) * 1e6
+
+
+def measure_tenants(*, rounds: int) -> Figures:
+    """Compare backlogs of the same size that belong to few tenants and to many."""
+    sizes = (10, 1000, 100_000)
+    samples = [[measure_job(size) for size in sizes] for _ in range(rounds)]
+    figures, totals = {}, []
+    for size, costs in zip(sizes, zip(*samples, strict=True), strict=True):
+        totals.append(median(map(sum, costs)))
+        figures[f"µs a job, {size:,} tenants"] = totals[-1]
+        figures[f"of that for sorting, {size:,} tenants"] = median(each[0] for each in costs)
+    return {**figures, "dearest, percent of the cheapest": 100 * max(totals) / min(totals)}
 
 
 def measure_busiest(url: str, servers: Sequence[RedisServer]) -> tuple[float, float]:
@@ -255,6 +293,7 @@ MEASUREMENTS: dict[str, Callable[..., Figures]] = {
     "queues": measure_queues,
     "recovery": measure_recovery,
     "flood": measure_flood,
+    "tenants": measure_tenants,
     "partitions": measure_partitions,
     "upkeep": measure_upkeep,  # Last, because it leaves thousands of files open.
 }
@@ -265,14 +304,14 @@ NAMES = tuple(MEASUREMENTS)
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of this benchmark."""
-    parser.add_argument("--rounds", type=int, default=1, help="of flood and partitions")
+    parser.add_argument("--rounds", type=int, default=1, help="of flood, tenants and partitions")
 
 
 def run(args: argparse.Namespace) -> None:
     """Run the selected measurements, and print their figures."""
     rows = []
     for name in args.names or NAMES:
-        options = {"rounds": args.rounds} if name in ("flood", "partitions") else {}
+        options = {"rounds": args.rounds} if name in ("flood", "tenants", "partitions") else {}
         for label, value in MEASUREMENTS[name](**options).items():
             print(f"{name:11} {label:36} {value:8.1f}", flush=True)
             rows.append((name, label, f"{value:,.1f}"))
