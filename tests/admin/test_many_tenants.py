@@ -84,6 +84,8 @@ def test_one_tenant_costs_little_and_is_right_although_a_snapshot_lacks_it(
     assert (row["name"], row["waiting"], row["weight"]) == ("zed", 3, {"jobs": 2})
     assert client.read_rows("tenant?name=zed")[0].startswith("jobs 3 0 0 0 ")
     reasons = [each.message for each in Client(app).explain("zed-2", snapshot=snapshot).reasons]
+    search, _ = measure(redis, lambda: Client(app).get_job("zed-2"))
+    assert measure(redis, lambda: Client(app).explain("zed-2"))[0] < search + 400
     assert "behind 2 jobs of zed" in reasons
     assert "zed is served after user00000, user00001, user00002 and 19 more, at least" in reasons
 
@@ -172,22 +174,32 @@ class TestPartialSnapshot:
         backlogs = {limit.backlog for limit in snapshot.task_limits.values()}
         assert backlogs == {150 if is_shared else 1}
 
-    def test_the_wait_is_at_least_that_of_the_next_job(self, app, clock, send, fill):
+    def test_the_wait_is_at_least_that_of_the_next_job(self, app, store, clock, send):
+        store.set_queue_options("jobs", FAIR)
         app.conf.imports = ["celery_strategies"]  # Records when a job is published.
         send("old", tenant="zed", weight=2)
         clock.advance(60)
         for name in users(0, 100):
             send("new", tenant=name, weight=2)
-        fill(["last"])
+        assert store.classify("test", QueueSpec("jobs")) == 101
         wait = Client(app).get_snapshot().queues["jobs"].wait
         assert (round(wait.seconds), wait.is_lower_bound) == (60, True)
 
     def test_each_list_of_tenants_says_that_it_is_partial(self, fill, command, client):
         fill(users(0, 200))
         note = "jobs has too many tenants to list. The others have 169 jobs"
-        for text in (command("tenants"), client.read("tenants"), client.read("queue?name=jobs")):
+        for text in (
+            command("tenants"),
+            *map(client.read, ("tenants", "queue?name=jobs", "limits")),
+        ):
             assert note in text
         assert "tenant?name=user00199" in client.get("tenants?search=user00199").text
+
+    def test_the_page_of_an_unlisted_tenant_has_its_overall_limit(self, store, fill, client):
+        store.set_queue_options("jobs", replace(FAIR, tenant_default_limit=LimitRule(7)))
+        fill(users(0, 200))
+        listed, unlisted = (client.get(f"tenant?name=user00{n}").text for n in ("000", "199"))
+        assert unlisted.count("to=7") == listed.count("to=7") > 0
 
     def test_the_exported_backlogs_add_up(self, app, fill):
         fill(users(0, 200))

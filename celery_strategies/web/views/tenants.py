@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from flask import Blueprint, Response, request
+from flask import Blueprint, Response, g, request
 
 from celery_strategies.admin import shorten_name
 from celery_strategies.admin.checks.crowding import check_crowding, find_crowding
@@ -35,11 +35,11 @@ def show_tenant() -> Response:
     """Show one tenant in all queues. The snapshot lacks a tenant without jobs, which can be paused all the same."""
     snapshot, name = get_snapshot(), request.args["name"]
     charts = Charts(snapshot, default=DEFAULT_CHART_PERIOD)
-    queues = snapshot.select_tenant_queues()
-    if any(queue.unlisted for queue in queues):
+    findings = [each for each in check_crowding(snapshot) if each.target.get("tenant") == name]
+    if any(queue.unlisted for queue in snapshot.queues.values()):
         with get_dashboard().open_client() as client:
-            queues = client.get_snapshot(tenant=name).select_tenant_queues()
+            g.snapshot = snapshot = client.get_snapshot(tenant=name)
+    queues = snapshot.select_tenant_queues()
     live = {queue.name: queue.tenants[name] for queue in queues if name in queue.tenants}
     row = TenantRow(name, charts.whole.tenants.get(shorten_name(name)), live)
-    findings = [each for each in check_crowding(snapshot) if each.target.get("tenant") == name]
     return render("tenant.html", queues=queues, row=row, charts=charts, findings=findings)
