@@ -14,6 +14,7 @@ from redis import exceptions
 
 from celery_strategies.broker.connection import is_out_of_memory, is_read_only
 
+FULL = "Redis is full"
 #: redis-py has no classes for these errors.
 _REASONS = {
     "MISCONF": "Redis cannot save to disk",
@@ -32,7 +33,7 @@ def describe_refusal(error: BaseException | None) -> str | None:
     if not isinstance(error, exceptions.ResponseError):
         return None
     if is_out_of_memory(error):
-        return "Redis is full"
+        return FULL
     if is_read_only(error):
         return "Redis is read-only"
     match = _CODE.search(str(error))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
@@ -53,9 +54,14 @@ def check_server(store: Store) -> Iterator[Finding]:
         yield Finding("memory", message, "set it to noeviction", is_error=loses_jobs)
     if "err" in (info.get("rdb_last_bgsave_status"), info.get("aof_last_write_status")):
         yield Finding("disk", "Redis cannot write to disk", "free disk space; see the Redis log")
-    used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
-    if 0 < int(info.get("maxmemory", 0)) < used:
+    if get_memory_share(info) > 1:
         yield OUT_OF_MEMORY
+
+
+def get_memory_share(info: Mapping[str, str]) -> float:
+    """Return which share of ``maxmemory`` a server uses, or 0 if it has no limit."""
+    used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
+    return used / (int(info.get("maxmemory", 0)) or math.inf)
 
 
 @register("server")

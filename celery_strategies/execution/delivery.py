@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from billiard.einfo import ExceptionInfo
-from billiard.exceptions import WorkerLostError
+from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
 from celery import VERSION as CELERY_VERSION
 from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
@@ -111,6 +111,8 @@ class TaskDelivery(Delivery):
     superseded_by: str | None = None
     #: Whether the tracer has called the task's function, and whether that call is still without an outcome.
     has_called_function = is_interruptible = False
+    #: Whether the job has met its hard time limit. If Redis then refuses the failure, a slot reports it later.
+    has_timed_out = False
     #: Whether the job has published a retry.
     has_retried = False
     #: Whether the retry was not published, because the job is revoked.
@@ -270,11 +272,25 @@ class TaskDelivery(Delivery):
         state.time_limit = self.time_limit or math.inf
         state.hard_deadline = min(deadline, self._hard_deadline)
 
-    def extend_time_limits(self, seconds: float) -> None:
-        """Keep a wait for Redis from counting toward the job's time limits."""
-        self._hard_deadline += seconds
-        self.slot.state.hard_deadline += seconds
-        self.slot.state.soft_deadline += seconds
+    def apply_time_limits_to_wait(self, seconds: float) -> None:
+        """Raise the exception of a time limit that ends a wait for Redis, since most pools cannot interrupt one.
+
+        Before and after the task's function, the wait does not count. Otherwise a full Redis would fail a whole
+        backlog, job by job, and discard work that is done. A job that has met a limit gets no such time.
+        """
+        state, now = self.slot.state, time.monotonic()
+        if not (self.is_interruptible or self.has_soft_timed_out or self.has_timed_out):
+            self._hard_deadline += seconds
+            state.hard_deadline += seconds
+            state.soft_deadline += seconds
+        elif self.slot.is_child_process:
+            return  # The main process sends signals.
+        elif self.has_timed_out or now >= state.hard_deadline:
+            self.has_timed_out = True
+            raise TimeLimitExceeded(self.time_limit)
+        elif now >= state.soft_deadline and not self.has_soft_timed_out:
+            self.has_soft_timed_out = True
+            raise SoftTimeLimitExceeded
 
     def execute(self, trace: Trace) -> TraceResult | None:
         """Call the tracer in the way of this pool. None means that the job was ended, and its request notified."""

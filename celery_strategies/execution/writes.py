@@ -1,7 +1,8 @@
 """Make a job wait while Redis cannot take its result or the tasks that it publishes.
 
 Celery would fail the job. The slot would then fetch and fail the next one, and so turn a backlog into failures. A slot
-that waits keeps its reservation and fetches nothing. Code outside a slot, such as the main process, gets the error.
+that waits keeps its reservation and fetches nothing. A time limit ends the wait of a task that is still running. Code
+outside a slot, such as the main process, gets the error.
 """
 
 from __future__ import annotations
@@ -20,7 +21,12 @@ from celery.worker import state
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.connection import is_read_only
-from celery_strategies.broker.refusals import describe_outage, describe_refusal, repeat_commands
+from celery_strategies.broker.refusals import (
+    FULL,
+    describe_outage,
+    describe_refusal,
+    repeat_commands,
+)
 from celery_strategies.execution import coroutines
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery, held_delivery
@@ -32,6 +38,10 @@ T = TypeVar("T")
 
 #: The delay between two attempts grows by the first value, up to the second. In seconds.
 DELAY_STEP, MAX_DELAY = 0.1, 1.0
+FULL_REMEDY = (
+    ". To make room, run `celery strategies jobs cancel` with --tenant or --queue. "
+    "`celery strategies doctor` names the largest backlog"
+)
 
 
 def repeat_write(
@@ -65,7 +75,7 @@ def repeat_write(
                 raise
         _log_wait(delivery, reason)
         delay = min((attempt + 1) * DELAY_STEP, MAX_DELAY)
-        delivery.extend_time_limits(time.monotonic() - tried_at + delay)
+        delivery.apply_time_limits_to_wait(time.monotonic() - tried_at + delay)
         time.sleep(delay)
 
 
@@ -85,9 +95,10 @@ def _log_wait(delivery: TaskDelivery, reason: str) -> None:
     if now > worker.next_write_log_at:
         worker.next_write_log_at = now + ERROR_LOG_INTERVAL
         logger.error(
-            "Cannot store a result or publish a task for %s, because %s. The slot keeps the job and tries again",
+            "Cannot store a result or publish a task for %s, because %s. The slot keeps the job and tries again%s",
             delivery.slot.state.label.decode(errors="replace") or "a job",
             reason,
+            FULL_REMEDY if reason == FULL else "",
         )
 
 

@@ -9,6 +9,7 @@ import celery
 import kombu
 import pytest
 
+from celery_strategies.admin import run_checks
 from celery_strategies.admin.checks import versions
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.operations import diagnostics
@@ -148,6 +149,31 @@ def test_missing_acl_permissions_are_reported(doctor, redis, app):
 def test_a_full_redis_is_reported(doctor, app, start_redis):
     app.conf.broker_url = start_redis("--maxmemory", "1").url
     assert doctor() == {"memory": "Redis is out of memory and refuses new jobs"}
+
+
+@pytest.mark.parametrize(
+    ("scheduled", "backlog", "options"),
+    [
+        ("a", "3 jobs of whale in jobs", "--queue jobs --tenant whale"),
+        ("a b c d e", "5 jobs in other", "--queue other"),
+    ],
+)
+def test_the_largest_backlog_of_a_full_redis_is_named(
+    app, start_redis, send, make_worker, scheduled, backlog, options
+):
+    server = start_redis()
+    app.conf.broker_url = server.url
+    limits = {"tenants": {"*": {"rate": "1/h"}}}
+    worker = make_worker("jobs,other", strategies_fair_share=True, strategies_limits=limits)
+    send("a b c d", tenant="whale")
+    send("a b", tenant="minnow")
+    send(scheduled, "other", countdown=3600)
+    worker.drain()
+    assert not [each for each in run_checks(app) if each.check == "memory"]
+    server.client.config_set("maxmemory", 1)
+    [finding] = [each for each in run_checks(app) if "largest backlog" in each.message]
+    assert finding.message.endswith(backlog)
+    assert finding.hint == f"celery strategies jobs cancel {options}"
 
 
 def test_a_missing_rollback_is_reported(doctor, send, log, make_worker, start_worker, command):

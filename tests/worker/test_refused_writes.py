@@ -8,8 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 from celery import Celery, chain, chord, group
+from celery.exceptions import SoftTimeLimitExceeded
 
-from celery_strategies import unique
+from celery_strategies import Client, JobState, unique
+from celery_strategies.admin import run_checks
 from celery_strategies.execution import writes
 from tests.support.proxy import Proxy
 from tests.support.waiting import wait_until
@@ -173,7 +175,9 @@ def test_code_outside_a_job_gets_the_error(app, server, make_worker):
 
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent", "asyncio"])
-def test_the_wait_does_not_count_toward_time_limits(app, server, start_worker, pool):
+def test_the_wait_of_a_finished_job_does_not_count_toward_time_limits(
+    app, server, start_worker, pool
+):
     result = app.tasks["add"].apply_async((1, 2), soft_time_limit=3, time_limit=4)
     server.client.config_set("maxmemory", 1)
     start_worker(pool=pool, wait=False).wait_for_line("Redis is full")
@@ -181,6 +185,67 @@ def test_the_wait_does_not_count_toward_time_limits(app, server, start_worker, p
     wait_until(lambda: time.monotonic() > limit_at, "both limits would have passed")
     server.client.config_set("maxmemory", 0)
     assert result.get(30) == 3
+
+
+POOLS = ["prefork", "threads", "solo", "asyncio", "gevent", "eventlet"]
+TASKS = [*((pool, "fan out") for pool in POOLS), ("asyncio", "async fan out")]
+
+
+@pytest.mark.parametrize(("pool", "task"), TASKS)
+@pytest.mark.parametrize("soft_limit", [None, 1])
+def test_a_task_that_waits_to_publish_ends_at_its_time_limit_and_is_kept(
+    app, server, start_worker, send, log, pool, task, soft_limit
+):
+    """The result backend is full too, so the failure can be stored only later."""
+    job = app.send_task(task, time_limit=2, soft_time_limit=soft_limit)
+    send("next", ignore_result=True)
+    server.client.config_set("maxmemory", 1)
+    worker = start_worker(
+        pool=pool, project="tests.worker.stubborn_project", wait=False, task_ignore_result=True
+    )
+    assert log.wait(2, 40) == ["started", "next"]
+    with closing(Client(app)) as client:
+        assert client.get_job(job.id).state is JobState.FAILED
+    server.client.config_set("maxmemory", 0)
+    wait_until(lambda: app.backend.get_state(job.id) == "FAILURE", "the failure is stored", 60)
+    assert worker.process.poll() is None
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_task_that_waits_to_publish_gets_its_soft_time_limit(
+    app, redis, server, start_worker, pool
+):
+    app.conf.result_backend = redis.url
+    job = app.send_task("fan out", soft_time_limit=1)
+    server.client.config_set("maxmemory", 1)
+    start_worker(pool=pool, project="tests.worker.stubborn_project", wait=False)
+    with pytest.raises(SoftTimeLimitExceeded):
+        job.get(60)
+
+
+@pytest.mark.parametrize("tenant", ["whale", None])
+def test_the_command_that_doctor_names_makes_room_in_a_redis_with_results(
+    app, server, start_worker, send, log, command, tenant
+):
+    app.conf.strategies_fair_share = True
+    worker = start_worker(slots=2)
+    command("pause --queue jobs")
+    send("small", tenant="minnow")
+    send(" ".join(["x" * 10_000] * 300), tenant=tenant)
+    wait_until(lambda: not server.client.llen("jobs"), "the backlog is sorted by tenant")
+    app.tasks["add"].apply_async((1, 2), queue="other", task_id="stuck")
+    server.client.config_set("maxmemory", server.client.info("memory")["used_memory"] - 1_000_000)
+    start_worker("other", wait=False).wait_for_line("`celery strategies jobs cancel`")
+
+    [hint] = [each.hint for each in run_checks(app) if "largest backlog" in each.message]
+    assert hint == "celery strategies jobs cancel --queue jobs" + " --tenant whale" * bool(tenant)
+    command(hint.removeprefix("celery strategies ") + " --force")
+    wait_until(lambda: app.backend.get_result("stuck") == 3, "the job has stored its result")
+    command("resume --queue jobs")
+    send("after")
+    wait_until(lambda: "after" in log.read(), "a new job has run")
+    assert set(log.read()) <= {"small", "after"}
+    assert worker.process.poll() is None
 
 
 @pytest.mark.parametrize(

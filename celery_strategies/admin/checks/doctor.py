@@ -23,7 +23,12 @@ from celery_strategies.broker.operations import diagnostics
 from celery_strategies.broker.pool import MAX_POOL_SIZE
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.checks.registry import Finding, Scope, register, run
-from celery_strategies.checks.server import OUT_OF_MEMORY, Poll, poll_stock_workers
+from celery_strategies.checks.server import (
+    OUT_OF_MEMORY,
+    Poll,
+    get_memory_share,
+    poll_stock_workers,
+)
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.consumer.queues import validate_strategy
@@ -37,6 +42,8 @@ MAX_SLOT_CONNECTIONS = {
     "asyncio": 8,
 }
 MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers with more slots each"
+#: From this share of ``maxmemory`` on, the largest backlog is named. A server that refuses jobs hovers around 1.
+NEARLY_FULL = 0.95
 #: Seconds for which the replies of stock workers are remembered.
 POLL_INTERVAL = 60
 
@@ -161,6 +168,32 @@ def _check_connections(store: PartitionStore, snapshot: Snapshot, _: Poll) -> It
             f"{needed:,}, and as many again while a deploy replaces them"
         )
         yield Finding.warning("connections", message, MAX_CLIENTS_HINT)
+
+
+@register("workers")
+def _check_room(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
+    """Name the largest backlog of a full server. Workers cannot drain it if the server also stores their results."""
+    try:
+        share = get_memory_share(diagnostics.get_server_info(store))
+    except ResponseError:
+        return  # check_server() reports that.
+    sizes = {
+        name: each.counts.backlog + each.counts.scheduled for name, each in snapshot.queues.items()
+    }
+    if share >= NEARLY_FULL and any(sizes.values()):
+        queue = max(sizes, key=sizes.__getitem__)
+        tenants = {
+            name: each.backlog for name, each in snapshot.queues[queue].tenants.items() if name
+        }
+        tenant = max(tenants, key=tenants.__getitem__, default=None)
+        if tenant and tenants[tenant] >= sizes[queue] - sum(tenants.values()):
+            backlog = f"{format_count(tenants[tenant])} of {tenant}"
+        else:  # More jobs are scheduled or have no tenant.
+            tenant, backlog = None, format_count(sizes[queue])
+        message = f"Redis has little or no room, and its largest backlog is {backlog} in {queue}"
+        yield Finding.warning(
+            "memory", message, build_command("jobs cancel", queue=queue, tenant=tenant)
+        )
 
 
 @register("probe")

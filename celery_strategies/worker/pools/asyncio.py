@@ -179,6 +179,7 @@ class AsyncDelivery(CancellableDelivery):
                 job.cancel(SoftTimeLimitExceeded())
                 soft_deadline, self.has_soft_timed_out = math.inf, True
             elif state.hard_deadline <= now:
+                self.has_timed_out = True
                 task.cancel()
                 raise TimeLimitExceeded(self.time_limit)
         return job.result()

@@ -38,6 +38,7 @@ class GeventDelivery(CancellableDelivery):
         self.greenlet = gevent.spawn(trace_in_greenlet, partial(_trace_until, timeout, trace))
         try:
             if not self._join_by_deadline(self.greenlet):
+                self.has_timed_out = True
                 self.greenlet.kill(timeout, block=False)
             result = self.greenlet.get()
         finally:
