@@ -184,16 +184,27 @@ class Cancellation:
         obstacles = {job.id: self._get_obstacle(job) for job in running}
         left = [job for job in running if obstacles[job.id] is None]
         self._broadcast([job.id for job in left], terminate=True)
-        deadline = time.monotonic() + TERMINATION_TIMEOUT
-        while (left := self._find_running([job.id for job in left])) and (
-            time.monotonic() < deadline
-        ):
-            time.sleep(POLL_INTERVAL)
+        left = self._wait_for_end(left)
+        # A process may handle SIGTERM, or be in a call that does not return to Python. A worker sends a signal only
+        # while the process runs the job that the command names.
+        pools = {job.id: worker.pool for job in left if (worker := self._get_worker(job))}
+        if stubborn := [task_id for task_id, pool in pools.items() if pool == "prefork"]:
+            self._app.control.revoke(stubborn, terminate=True, signal="SIGKILL")
+            left = self._wait_for_end(left)
         for job in left:
             obstacles[job.id] = f"still running after {TERMINATION_TIMEOUT:g} s"
-            if (worker := self._get_worker(job)) and worker.pool == "asyncio":
+            if pools.get(job.id) == "asyncio":
                 obstacles[job.id] = "the asyncio pool terminates only async def tasks"
         return obstacles
+
+    def _wait_for_end(self, jobs: list[Job]) -> list[Job]:
+        """Return those of some jobs that are still running after ``TERMINATION_TIMEOUT``."""
+        deadline = time.monotonic() + TERMINATION_TIMEOUT
+        while (
+            jobs := self._find_running([job.id for job in jobs])
+        ) and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL)
+        return jobs
 
     def _get_obstacle(self, job: Job) -> str | None:
         """Return why a running job cannot be terminated, if that is known beforehand."""
