@@ -4,7 +4,7 @@ resources:
   - worker.yaml
   - singletons.yaml
   - dashboard.yaml
-  # - scale.yaml # needs KEDA and Prometheus
+  # - scale.yaml # needs KEDA
 
 images:
   - name: proj

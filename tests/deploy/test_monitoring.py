@@ -1,4 +1,4 @@
-"""A real Prometheus reads the exporter, the alerts, and the queries of the dashboard and of KEDA."""
+"""A real Prometheus reads the exporter, the alerts and the queries of the dashboard. KEDA reads the exporter."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Callable
 from typing import Any
 from urllib.error import URLError
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 from urllib.request import urlopen
 
 import pytest
@@ -70,19 +70,32 @@ def query(prometheus) -> Callable[[str], list[float]]:
     return query
 
 
-def test_a_due_job_scales_workers_up_from_zero(start, query):
-    """KEDA starts workers when this is above 0."""
-    wanted = load_yaml("kubernetes/scale.yaml")[0]["spec"]["triggers"][0]["metadata"]["query"]
+def test_a_due_job_scales_workers_up_from_zero(start):
+    """KEDA starts workers when its value is above 0. It reads the first sample that matches, and fails without one."""
+    scaled, service = load_yaml("kubernetes/scale.yaml")
+    trigger, exporter = scaled["spec"]["triggers"][0]["metadata"], get_containers()["exporter"]
+    pod = load_yaml("kubernetes/singletons.yaml")[0]["spec"]["template"]
+    url, [exposed], port = urlsplit(trigger["url"]), service["spec"]["ports"], free_port()
+    assert url.netloc == f"{service['metadata']['name']}.default:{exposed['port']}"
+    assert service["spec"]["selector"] == pod["metadata"]["labels"]
+    assert exposed["targetPort"] == exporter["ports"][0]["name"]
+    start(exporter["args"], port=port).wait_for("/metrics")
+
+    def read(selector: str) -> list[float]:
+        with urlopen(f"http://127.0.0.1:{port}{url.path}", timeout=20) as answer:
+            samples = [line.rpartition(" ") for line in answer.read().decode().splitlines()]
+        return [float(value) for name, _, value in samples if name == selector]
+
+    assert read(trigger["valueLocation"]) == [0]
     worker = start(get_containers()["worker"]["args"])
     wait_until(lambda: worker.has_printed(" ready."), "the worker is ready")
     for name, seconds in {"soon": 5, "late": 3600}.items():
         start(f"""celery -A proj call proj.hello --args '["{name}"]' --countdown {seconds}""")
-    wait_until(
-        lambda: query('celery_strategies_jobs{state="scheduled"}') == [2], "both jobs are scheduled"
-    )
+    scheduled = 'celery_strategies_jobs{queue="celery",state="scheduled"}'
+    wait_until(lambda: read(scheduled) == [2], "both jobs are scheduled")
     assert worker.terminate() == 0
-    wait_until(lambda: query("celery_strategies_workers") == [0], "no worker runs")
-    wait_until(lambda: query(wanted) == [1], "one job is due")
+    wait_until(lambda: read("celery_strategies_workers") == [0], "no worker runs")
+    wait_until(lambda: read(trigger["valueLocation"]) == [1], "one job is due")
     worker = start(get_containers()["worker"]["args"])
     wait_until(lambda: worker.has_printed("Hello soon"), "the job has run")
 
