@@ -22,14 +22,13 @@ from celery_strategies.errors import (
     StrategiesError,
     UniqueKeyError,
 )
-from celery_strategies.patches import install
+from celery_strategies.patches import install, setup
 from celery_strategies.publishing.batch import publish
 from celery_strategies.publishing.current import current_tenant, tenant
 from celery_strategies.publishing.limits import limit, limits_concurrency
 from celery_strategies.publishing.middleware import tenant_middleware
 from celery_strategies.publishing.tenant import NO_TENANT, Publication, Tenant
 from celery_strategies.publishing.unique import debounce, unique
-from celery_strategies.settings.loader import setup
 from celery_strategies.version import __version__
 
 if TYPE_CHECKING:

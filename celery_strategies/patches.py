@@ -16,7 +16,7 @@ Overridden on single objects, which other apps do not see:
   (``execution/tasks.py``, ``execution/coroutines.py``);
 * the worker, its consumer, and the handlers of its remote control (``worker/boot.py``, ``worker/slots.py``);
 * a stock worker's request (``worker/recorder.py``) and channel (``worker/selection.py``);
-* a producer and its channel, during one publish (``upstream.py``).
+* a producer and its channel, during one publish or ``queue_declare`` (``upstream.py``).
 
 A forked child also resets inherited state (:func:`reset_after_fork`). The mocks in ``testing/`` last for one test.
 """
@@ -27,7 +27,8 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
+from contextvars import ContextVar
 from enum import Enum
 from functools import cache, cached_property, wraps
 from itertools import chain
@@ -37,13 +38,15 @@ from billiard import common
 from celery import Celery, concurrency, signals
 from celery.app.backends import BACKEND_ALIASES
 from kombu.transport import TRANSPORT_ALIASES
+from kombu.utils.functional import maybe_list
 from kombu.utils.imports import symbol_by_name
 
 from celery_strategies.broker.constants import CLUSTER_SCHEMES
 from celery_strategies.errors import unsupported_broker
 from celery_strategies.settings import POOLS
+from celery_strategies.settings.loader import DEFAULTS_KEY, RECOMMENDED
 from celery_strategies.strategies import STRATEGIES
-from celery_strategies.upstream import TaskSender, get_apps
+from celery_strategies.upstream import TaskSender, get_apps, override_queue_size
 
 if TYPE_CHECKING:
     from celery.worker import WorkController
@@ -53,6 +56,7 @@ class When(Enum):
     """The occasions on which patches are applied."""
 
     IMPORT = "the package is imported"
+    SETUP = "setup() is called"
     UNIQUE_TASK = "a unique or debounced task is declared"
     ASYNC_TASK = "a slot is set up for an async def task"
     GREEN_POOL = "the gevent or eventlet pool starts"
@@ -86,6 +90,16 @@ PATCHES = {
         Patch("celery.canvas:_chord", "run", "publishing.chords:wrap_chord_run"),
         # Also deletes the jobs that workers have moved out of Kombu's lists. All of Celery's ways to purge call it.
         Patch("kombu.transport.virtual.base:Channel", "queue_purge", "patches:_wrap_queue_purge"),
+    ),
+    When.SETUP: (
+        # Also counts the jobs that workers have moved out of Kombu's lists.
+        Patch(
+            "kombu.transport.virtual.base:Channel", "queue_declare", "patches:_wrap_queue_declare"
+        ),
+        # Producers and consumers declare through this method, which ignores the count and so must not pay for it.
+        Patch("kombu.entity:Queue", "declare", "patches:_wrap_declare"),
+        # A broadcast reaches only the workers that run. Results and ``terminate`` call this too.
+        Patch("celery.app.control:Control", "revoke", "patches:_wrap_revoke"),
     ),
     When.UNIQUE_TASK: (
         # Only this method can return the result of an existing job.
@@ -139,6 +153,7 @@ WORKER_OPTIONS: dict[str, dict[str, Any]] = {
 
 #: The occasions whose patches this process has for good.
 applied: set[When] = set()
+_is_declaring = ContextVar("is_declaring", default=False)
 
 
 def apply(when: When, *arguments: object) -> ExitStack:
@@ -174,6 +189,34 @@ def install() -> None:
     for app in get_apps():
         if "amqp" in vars(app) and "send_task_message" in vars(app.amqp):
             _wrap_existing_sender(app)
+
+
+def setup(app: Celery, *, tenant: Callable[[Any], object] | str | bool | None = None) -> None:
+    """Turn on fair share, with `strategies_strategy = "least_busy"` and `strategies_fair_share_by = "time"`.
+
+    These are defaults, which the app's configuration overrides. Call this where the app is created, before or after
+    `config_from_object`. It does not load the configuration. If queues have ranks, the strategy stays `priority`.
+
+    From then on, Kombu's `queue_declare` counts the whole backlog, and the app's `revoke()` needs no running worker.
+
+    Args:
+        app: The Celery app.
+        tenant: Assigned to `strategies_fair_share`: a function that returns the tenant of a `Publication`, its import
+            path, or False for an app without tenants. Omit it if `tenant()` blocks or headers name the tenants.
+
+    Example:
+        ```python
+        celery_strategies.setup(app, tenant=lambda job: job.argument("customer"))
+        ```
+    """
+    apply_once(When.SETUP)
+    changes: dict[str, object] = {DEFAULTS_KEY: RECOMMENDED}
+    if tenant is not None:
+        changes["strategies_fair_share"] = tenant
+    app.conf.update(changes)
+    # A later config_from_object() discards the changes to a loaded configuration.
+    if app.configured:  # type: ignore[attr-defined]
+        app.on_after_configure.connect(lambda **_: app.conf.update(changes), weak=False)
 
 
 def add_worker_options() -> None:
@@ -237,6 +280,61 @@ def _wrap_queue_purge(queue_purge: Callable[..., int]) -> Callable[..., int]:
         return deleted + _load("cluster.purge:purge_hidden_jobs")(channel, queue, deleted)
 
     return purge_all_jobs
+
+
+def counts_backlog() -> bool:
+    """Return whether a call of ``queue_declare`` from here counts the whole backlog."""
+    return When.SETUP in applied and not _is_declaring.get()
+
+
+def _wrap_queue_declare(queue_declare: Callable[..., object]) -> Callable[..., object]:
+    """Return a method that gives Kombu our count of a queue on Redis."""
+
+    @wraps(queue_declare)
+    def declare_and_count(
+        channel: Any, queue: str | None = None, *args: Any, **options: Any
+    ) -> object:
+        is_counted = queue and counts_backlog() and channel.connection.driver_type == "redis"
+        size = _load("cluster.channel:count_due_jobs")(channel, queue) if is_counted else None
+        with nullcontext() if size is None else override_queue_size(channel, size):
+            return queue_declare(channel, queue, *args, **options)
+
+    return declare_and_count
+
+
+def _wrap_declare(declare: Callable[..., object]) -> Callable[..., object]:
+    """Return a method that sends only Kombu's own commands."""
+
+    @wraps(declare)
+    def declare_without_count(*args: object, **options: object) -> object:
+        token = _is_declaring.set(True)
+        try:
+            return declare(*args, **options)
+        finally:
+            _is_declaring.reset(token)
+
+    return declare_without_count
+
+
+def _wrap_revoke(revoke: Callable[..., object]) -> Callable[..., object]:
+    """Return a method that also stores a revoke in Redis, if the app is set up and the revoke is for all workers."""
+
+    @wraps(revoke)
+    def revoke_and_store(
+        control: Any, task_id: Any, destination: Any = None, *args: Any, **options: Any
+    ) -> object:
+        # First, so that running workers hear of it although a partition is down.
+        replies, app = revoke(control, task_id, destination, *args, **options), control.app
+        if app.conf.get(DEFAULTS_KEY) and not destination and not options.get("pattern"):
+            with app.connection_or_acquire(options.get("connection")) as connection:
+                if connection.transport.driver_type == "redis":
+                    task_ids = list(maybe_list(task_id) or ())
+                    _load("cluster.channel:store_revokes")(
+                        app, connection.default_channel, task_ids
+                    )
+        return replies
+
+    return revoke_and_store
 
 
 def _get_current_sleep(_original: object) -> Callable[[float], None]:

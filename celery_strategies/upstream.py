@@ -75,6 +75,16 @@ def override_priority_steps(
         yield
 
 
+@contextmanager
+def override_queue_size(channel: Any, size: int) -> Iterator[None]:
+    """Make a channel report this size inside the block. On Redis, an empty queue does not exist."""
+    with (
+        override_item(vars(channel), "_size", lambda _: size),
+        override_item(vars(channel), "_has_queue", lambda *_, **__: size > 0),
+    ):
+        yield
+
+
 def consume_priorities(channel: Any, priorities: Iterable[int]) -> None:
     """Make a Redis channel also fetch from the lists of these priorities. Other transports are unaffected.
 

@@ -96,10 +96,13 @@ import celery_strategies
 print(*find_changes())
 celery_strategies.unique(key=lambda: 1)(lambda: None)
 print(*find_changes())
+celery_strategies.setup(__import__("celery").Celery(set_as_current=False))
+print(*find_changes())
 """
     assert [without_aliases(line.split()) for line in run(RECORD + code).splitlines()] == [
         get_listed(When.IMPORT),
         get_listed(When.IMPORT, When.UNIQUE_TASK),
+        get_listed(When.IMPORT, When.UNIQUE_TASK, When.SETUP),
     ]
 
 

@@ -104,7 +104,7 @@ def push_messages(channel: Any, batch: Batch) -> dict[tuple[str, str], PublishRe
 
 def _push_part(channel: Any, prefix: str, batch: Batch) -> dict[tuple[str, str], PublishResult]:
     """Do the work of :func:`push_messages` for one key prefix."""
-    keys, tokens = _get_keys(channel, prefix), dict[int, tuple[str, str]]()
+    keys, tokens = get_channel_keys(channel, prefix), dict[int, tuple[str, str]]()
     with get_plain_client(channel, prefix).pipeline(transaction=False) as pipeline:
         for (_, name), messages in batch.items():
             for is_plain, group in groupby(messages, lambda message: isinstance(message, str)):
@@ -169,7 +169,7 @@ def _run_script(channel: Any, prefix: str, name: str, *arguments: str) -> Any:
     """Run ``<name>.lua`` over one of a channel's connections."""
     from redis.exceptions import NoScriptError
 
-    keys, client = _get_keys(channel, prefix), get_plain_client(channel, prefix)
+    keys, client = get_channel_keys(channel, prefix), get_plain_client(channel, prefix)
     script = load_script(name, keys.names)
     try:
         return client.evalsha(script.sha1, 1, keys.nothing, keys.prefix, *arguments)
@@ -177,7 +177,7 @@ def _run_script(channel: Any, prefix: str, name: str, *arguments: str) -> Any:
         return client.eval(script.source, 1, keys.nothing, keys.prefix, *arguments)
 
 
-def _get_keys(channel: Any, prefix: str) -> Keys:
+def get_channel_keys(channel: Any, prefix: str) -> Keys:
     """Return the names of a channel's keys under a key prefix."""
     names = KombuNames(*(getattr(channel, name) or "" for name in KombuNames._fields))
     return Keys(names._replace(global_keyprefix=prefix))

@@ -39,6 +39,7 @@ from celery_strategies.cluster.partitions import PARTITION_OPTION, PartitionMap,
 from celery_strategies.cluster.pauses import copy_pauses
 from celery_strategies.cluster.placement import place_worker, validate_placement
 from celery_strategies.errors import ImproperlyConfigured
+from celery_strategies.patches import counts_backlog
 from celery_strategies.publishing.tenant import PARTITION_KEY_PROPERTY
 from celery_strategies.settings import Settings
 
@@ -277,8 +278,8 @@ class Channel(_KombuChannel):
             super()._put(queue, message, **kwargs)
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
-        """Declare a queue. Unless *passive*, the number of messages omits partitions that are unavailable or full."""
-        if passive or queue not in self.partition_map.by_queue:
+        """Declare a queue. Unless the caller wants the count, that omits partitions that are unavailable or full."""
+        if passive or counts_backlog() or queue not in self.partition_map.by_queue:
             return super().queue_declare(queue, passive, **kwargs)
         # Producers and workers declare their queues on every connect, and must not wait for other partitions.
         self._new_queue(queue, **kwargs)

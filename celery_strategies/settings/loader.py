@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from types import ModuleType
 from typing import Any, NamedTuple
-
-from celery import Celery
 
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.settings.models import Settings
@@ -36,31 +34,6 @@ class _Entry(NamedTuple):
 
     key: str
     value: object
-
-
-def setup(app: Celery, *, tenant: Callable[[Any], object] | str | bool | None = None) -> None:
-    """Turn on fair share, with `strategies_strategy = "least_busy"` and `strategies_fair_share_by = "time"`.
-
-    These are defaults, which the app's configuration overrides. Call this where the app is created, before or after
-    `config_from_object`. It does not load the configuration. If queues have ranks, the strategy stays `priority`.
-
-    Args:
-        app: The Celery app.
-        tenant: Assigned to `strategies_fair_share`: a function that returns the tenant of a `Publication`, its import
-            path, or False for an app without tenants. Omit it if `tenant()` blocks or headers name the tenants.
-
-    Example:
-        ```python
-        celery_strategies.setup(app, tenant=lambda job: job.argument("customer"))
-        ```
-    """
-    changes: dict[str, object] = {DEFAULTS_KEY: RECOMMENDED}
-    if tenant is not None:
-        changes["strategies_fair_share"] = tenant
-    app.conf.update(changes)
-    # A later config_from_object() discards the changes to a loaded configuration.
-    if app.configured:  # type: ignore[attr-defined]
-        app.on_after_configure.connect(lambda **_: app.conf.update(changes), weak=False)
 
 
 def load_settings(

@@ -77,3 +77,20 @@ def test_flower_shows_the_worker_and_its_jobs_and_revokes_them(
     flower.wait_for_state(waiting, "REVOKED")
     flower.wait_for_state(app.tasks["work"].delay("next"), "SUCCESS")
     assert log.read() == ["running", "next"]
+
+
+def test_flower_counts_only_the_jobs_in_kombus_lists(
+    app, redis, send, log, start_worker, start_program
+):
+    port = free_port()
+    start_program(
+        *("celery", "-A", "tests.support.project", "flower"),
+        *("--address=127.0.0.1", f"--port={port}"),
+        env={**project_environment(redis.url, app.conf.changes), "FLOWER_UNAUTHENTICATED_API": "1"},
+    )
+    start_worker(strategies_fair_share=True)
+    send("running waiting", "jobs", "work", 600, tenant="acme")
+    log.wait(1)
+    wait_until(lambda: not redis.client.llen("jobs"), "the backlog is sorted by tenant")
+    queues = wait_until(lambda: Flower(port).get("queues/length").get("active_queues"))
+    assert queues == [{"name": "jobs", "messages": 0}]

@@ -1,0 +1,120 @@
+"""After ``setup()``, Kombu's ``queue_declare`` counts the jobs that workers have moved out of Kombu's lists."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+from kombu import Connection, Queue
+from kombu.exceptions import ChannelError
+
+from celery_strategies import setup
+
+CALLS = {
+    "channel": lambda connection: connection.default_channel.queue_declare("jobs").message_count,
+    "passive": lambda connection: connection.default_channel.queue_declare("jobs", True)[1],
+    "entity": lambda connection: Queue("jobs")(connection).queue_declare().message_count,
+    "qsize": lambda connection: connection.SimpleQueue("jobs").qsize(),
+}
+
+
+@pytest.fixture(
+    params=[{}, {"sep": ":", "global_keyprefix": "app:"}], ids=["default", "custom names"]
+)
+def backlog(request, app, send, make_worker):
+    """Leave one job each that is throttled, sorted by tenant, and scheduled. Kombu's lists are empty."""
+    setup(app)
+    app.conf.update(
+        broker_transport_options=request.param,
+        strategies_priority_levels=3,
+        strategies_limits={"tenants": {"*": {"rate": "1/h"}}},
+    )
+    app.tasks["rated"].rate_limit = "1/h"
+    worker = make_worker()
+    send("first throttled", task="rated")
+    send("second sorted", tenant="acme")
+    send("scheduled", countdown=3600)
+    worker.drain()
+    worker.stop()
+
+
+def count(app, call="channel"):
+    with app.connection() as connection:
+        return CALLS[call](connection)
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_every_job_counts_that_is_due(app, clock, backlog, send, call):
+    assert count(app, call) == 2
+    send("new", priority=2)  # Kombu has no list for this level.
+    assert count(app, call) == 3
+    clock.advance(3601)
+    assert count(app, call) == 4
+
+
+@pytest.mark.parametrize("call", ["channel", "passive", "entity"])
+def test_a_full_redis_is_counted(app, redis, backlog, call):
+    redis.client.config_set("maxmemory", 1)
+    try:
+        assert count(app, call) == 2
+    finally:
+        redis.client.config_set("maxmemory", 0)
+
+
+@pytest.mark.slow
+def test_llen_and_a_process_without_setup_see_none_of_those_jobs(app, redis, backlog):
+    assert not redis.client.keys("jobs*") + redis.client.keys("app:jobs*")
+    code = f"""
+import celery_strategies, kombu
+connection = kombu.Connection({redis.url!r}, transport_options={app.conf.broker_transport_options})
+assert connection.default_channel.queue_declare("jobs").message_count == 0
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+
+
+def test_an_empty_queue_is_not_found_as_in_kombu(app):
+    setup(app)
+    assert count(app) == 0
+    with pytest.raises(ChannelError, match="NOT_FOUND"):
+        count(app, "passive")
+
+
+def test_a_job_that_a_worker_holds_for_its_eta_does_not_count(app, send, log, start_worker, stock):
+    setup(app)
+    send("scheduled", countdown=3600)
+    send("now")
+    start_worker(stock=stock)
+    log.wait(1)
+    assert count(app) == 0
+
+
+def test_other_transports_and_users_without_scripts_get_kombus_count(app, redis):
+    setup(app)
+    rights = {"keys": ["*"], "commands": ["+@all", "-@scripting"]}
+    redis.client.acl_setuser("plain", enabled=True, passwords=["+pw"], **rights)
+    for url in ("memory://", redis.url.replace("//", "//plain:pw@")):
+        with Connection(url) as connection:
+            connection.Producer().publish("body", routing_key="counted")
+            assert connection.default_channel.queue_declare("counted", True).message_count == 1
+            connection.default_channel.queue_purge("counted")
+    redis.client.acl_deluser("plain")
+
+
+@pytest.mark.slow
+def test_a_first_publish_sends_the_commands_of_stock_celery_and_loads_nothing_more(redis):
+    def count_commands(line):
+        code = f"""
+import sys
+from celery import Celery
+app = Celery(broker={redis.url!r})
+{line}
+assert "redis" not in sys.modules
+app.send_task("work")
+assert "celery_strategies.cluster.channel" not in sys.modules
+"""
+        redis.client.config_resetstat()
+        subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+        return {name: each["calls"] for name, each in redis.client.info("commandstats").items()}
+
+    assert count_commands("import celery_strategies as s; s.setup(app)") == count_commands("")

@@ -1,0 +1,172 @@
+"""After ``setup()``, a revoke is stored by its caller, and so needs no running worker."""
+
+from __future__ import annotations
+
+import os
+from unittest.mock import Mock
+
+import pytest
+from celery import Celery, group, signals
+from kombu.exceptions import OperationalError
+
+from celery_strategies import setup
+from celery_strategies.broker.store import Store
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture(autouse=True)
+def set_up(app):
+    setup(app)
+
+
+@pytest.fixture
+def get_revoked(redis):
+    return lambda: sorted(redis.client.zrange("strategies:revoked", 0, -1))
+
+
+@pytest.mark.parametrize("prefix", ["", "app:"])
+@pytest.mark.parametrize(
+    "revoke",
+    [
+        lambda jobs: jobs.revoke(),
+        lambda jobs: [job.revoke() for job in jobs.results],
+        lambda jobs: [jobs.app.control.revoke(job.id) for job in jobs.results],
+        lambda jobs: jobs.app.control.terminate([job.id for job in jobs.results]),
+    ],
+    ids=["group", "result", "control", "terminate"],
+)
+def test_a_job_that_is_revoked_while_no_worker_runs_never_runs(
+    app, send, make_worker, log, revoke, prefix
+):
+    app.conf.broker_transport_options = {"global_keyprefix": prefix}
+    revoke(group(app.tasks["work"].s(name) for name in "ab").delay())
+    send("other")
+    make_worker().drain()
+    assert log.read() == ["other"]
+
+
+def test_a_revoke_outlasts_the_eta_in_a_queue_that_only_workers_know(app, redis, send, make_worker):
+    worker = make_worker("reports")
+    send("later", "reports", task_id="later", countdown=86_400)
+    worker.drain()
+    worker.stop()
+    with Celery(broker=redis.url, set_as_current=False) as other:
+        setup(other)
+        other.control.revoke("later")
+    assert redis.client.zscore("strategies:revoked", "later") > redis.client.time()[0] + 86_400
+
+
+def test_a_revoke_is_stored_on_a_full_redis(app, redis, get_revoked):
+    redis.client.config_set("maxmemory", 1)
+    try:
+        app.control.revoke("a")
+    finally:
+        redis.client.config_set("maxmemory", 0)
+    assert get_revoked() == ["a"]
+
+
+def test_a_revoke_is_only_broadcast_for_some_workers_other_apps_and_other_brokers(
+    app, redis, get_revoked
+):
+    app.control.revoke("a", ["worker@host"])
+    app.control.terminate("b", destination=["worker@host"])
+    app.control.revoke("c", pattern="worker*", matcher="glob")
+    with Celery(broker=redis.url, set_as_current=False) as plain:
+        plain.control.revoke("d")
+    with Celery(broker="memory://", set_as_current=False) as other:
+        setup(other)
+        other.control.revoke("e")
+    assert get_revoked() == []
+
+
+def test_an_eager_job_is_revoked_without_a_broker(app):
+    app.conf.update(task_always_eager=True, broker_url="redis://127.0.0.1:1")
+    (job := app.tasks["add"].delay(1, 2)).revoke()
+    assert job.state == "REVOKED"
+
+
+def test_revokes_in_a_loop_open_no_connection(app, redis, get_revoked):
+    app.control.revoke("first")
+    before = redis.client.info("stats")["total_connections_received"]
+    for number in range(20):
+        app.control.revoke(str(number))
+    assert redis.client.info("stats")["total_connections_received"] == before
+    assert len(get_revoked()) == 21
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_process_revokes_over_its_own_connection(app, redis, get_revoked):
+    app.control.revoke("parent")
+    if (pid := os.fork()) == 0:
+        try:
+            app.control.revoke("child")
+        finally:
+            os._exit(0)
+    os.waitpid(pid, 0)
+    assert get_revoked() == ["child", "parent"]
+    # The child's connection has ended with it.
+    wait_until(
+        lambda: sum(each["cmd"].startswith("eval") for each in redis.client.client_list()) == 1
+    )
+    app.control.revoke("again")
+
+
+def test_a_lost_connection_raises_the_error_of_a_broadcast(app, start_redis, monkeypatch):
+    server, add_revoked = start_redis(keep=False), Store.add_revoked
+    app.conf.broker_url = server.url
+    monkeypatch.setattr(Store, "add_revoked", lambda *args: (server.stop(), add_revoked(*args)))
+    with pytest.raises(OperationalError):
+        app.control.revoke("a")
+
+
+def test_a_refusal_is_logged_because_the_broadcast_has_succeeded(app, start_redis, caplog):
+    server = start_redis("--min-replicas-to-write", "1", keep=False)
+    app.conf.broker_url = server.url
+    app.control.revoke("a")
+    assert "Cannot store 1 revoked task ids: " in caplog.text
+
+
+@pytest.fixture
+def receiver():
+    """Receives ``task_revoked`` in this process."""
+    receiver = Mock(__name__="receiver")
+    signals.task_revoked.connect(function := lambda request, **_: receiver(request.id))
+    yield receiver
+    signals.task_revoked.disconnect(function)
+
+
+def test_task_revoked_is_sent_by_the_caller_only_for_a_waiting_job_that_it_cancels(
+    app, send, make_worker, command, receiver
+):
+    send("cancelled", task_id="cancelled")
+    send("revoked", task_id="revoked")
+    command("jobs cancel cancelled --force")
+    app.control.revoke("revoked")
+    receiver.assert_called_once_with("cancelled")
+    receiver.reset_mock()
+    make_worker().drain()
+    receiver.assert_called_once_with("revoked")
+
+
+def test_cancel_kills_a_process_that_ignores_sigterm_and_the_worker_sends_task_revoked(
+    app, send, log, start_worker, command, receiver
+):
+    start_worker(project="tests.worker.stubborn_project")
+    app.send_task("deaf", task_id="a")
+    log.wait(1)
+    send("next", "jobs", "late", 1)
+    assert "1 running job terminated" in command("jobs cancel a --terminate --force")
+    assert log.wait(4) == ["deaf", "revoked a", "next", "next done"]
+    assert app.backend.get_state("a") == "REVOKED"
+    receiver.assert_not_called()
+
+
+def test_the_worker_sends_task_revoked_for_a_job_that_stops_at_a_checkpoint(
+    app, log, start_worker, command, receiver
+):
+    start_worker(project="tests.worker.stubborn_project")
+    app.send_task("attentive", task_id="a")
+    log.wait(1)
+    command("jobs cancel a --force")
+    assert log.wait(2) == ["attentive", "revoked a"]
+    receiver.assert_not_called()
