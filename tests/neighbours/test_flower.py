@@ -92,5 +92,8 @@ def test_flower_counts_only_the_jobs_in_kombus_lists(
     send("running waiting", "jobs", "work", 600, tenant="acme")
     log.wait(1)
     wait_until(lambda: not redis.client.llen("jobs"), "the backlog is sorted by tenant")
-    queues = wait_until(lambda: Flower(port).get("queues/length").get("active_queues"))
+    flower = Flower(port)
+    queues = wait_until(
+        lambda: flower.get("workers?refresh=1") and flower.get("queues/length")["active_queues"]
+    )
     assert queues == [{"name": "jobs", "messages": 0}]
