@@ -277,7 +277,7 @@ def _wrap_queue_purge(queue_purge: Callable[..., int]) -> Callable[..., int]:
         deleted = queue_purge(channel, queue, **options)
         if channel.connection.driver_type != "redis":
             return deleted
-        return deleted + _load("cluster.purge:purge_hidden_jobs")(channel, queue, deleted)
+        return deleted + _load("cluster.channel:purge_hidden_jobs")(channel, queue, deleted)
 
     return purge_all_jobs
 

@@ -1,4 +1,4 @@
-"""Count a backlog and store revokes for an app's own calls to Kombu and Celery.
+"""Extend an app's own calls to Kombu and Celery to the jobs that workers have moved out of Kombu's lists.
 
 This uses the connections of the caller's Kombu channel, which are pooled, and are replaced after a fork.
 """
@@ -15,10 +15,13 @@ from celery import Celery, current_app
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.lookup import count_backlog
+from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.publish import get_channel_keys, get_plain_client
-from celery_strategies.broker.store import Store
 from celery_strategies.cluster.control import REVOKE_RETENTION
+from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.publishing.sender import get_used_priorities
 
 logger = logging.getLogger(__name__)
@@ -29,19 +32,47 @@ def count_due_jobs(channel: Any, queue: str) -> int | None:
 
     A job whose ETA is still to come does not count, since a stock worker would have taken it out of the queue.
     """
-    used, total = get_used_priorities(current_app, queue, channel.priority_steps), 0
-    partition_map = getattr(channel, "partition_map", None)
+    (stores, priorities), now_ms = _locate(channel, queue), 1000 * time.time()
     try:
-        for partition in partition_map.get_partitions(queue) if partition_map else [None]:
-            store = _borrow_store(channel, partition)
-            total += count_backlog(
-                store, queue, store.keys.get_own_priorities(used), None, ""
-            ).queued
-            scheduled = store.keys.scheduled(queue)
-            total += store.connection.execute("ZCOUNT", scheduled, "-inf", 1000 * time.time())
+        return sum(
+            count_backlog(each, queue, priorities, None, "").queued
+            + each.connection.execute("ZCOUNT", each.keys.scheduled(queue), "-inf", now_ms)
+            for each in stores
+        )
     except ResponseError:
         return None
-    return total
+
+
+def purge_hidden_jobs(channel: Any, queue: str, already_deleted: int) -> int:
+    """Delete the jobs of a queue that Kombu does not see, and return their number.
+
+    The audit log also counts those that Kombu has *already_deleted*. For a queue that shows no trace of the package,
+    no script runs, so an app that does not use it needs no further permission.
+
+    Raises:
+        OperationalError: The connection failed.
+    """
+    stores, priorities = _locate(channel, queue)
+    try:
+        if not any(_has_own_keys(each, QueueSpec(queue, priorities)) for each in stores):
+            return 0
+        deleted = sum(each.purge(queue, priorities) for each in stores)
+        if total := already_deleted + deleted:
+            actor, details = audit.Actor.for_current_user(), {"queue": queue, "changed": total}
+            audit.add_entry(_borrow_store(channel, DEFAULT_PARTITION), actor, "purge", details)
+    except channel.connection_errors as error:
+        raise OperationalError(str(error)) from error
+    return deleted
+
+
+def _has_own_keys(store: OperatorStore, queue: QueueSpec) -> bool:
+    """Return whether a queue has keys that Kombu's purge has left."""
+    keys, name = store.keys, queue.name
+    own_keys = [keys.state(name), keys.scheduled(name), *keys.usage(name), keys.unique_keys(name)]
+    try:
+        return bool(store.connection.execute("EXISTS", *own_keys, *keys.kombu_lists([queue])))
+    except ResponseError:  # An ACL may forbid these keys to an app that does not use the package.
+        return False
 
 
 def store_revokes(app: Celery, channel: Any, task_ids: Sequence[str]) -> None:
@@ -50,30 +81,33 @@ def store_revokes(app: Celery, channel: Any, task_ids: Sequence[str]) -> None:
     Raises:
         OperationalError: The connection failed.
     """
+    stores = [default := _borrow_store(channel, DEFAULT_PARTITION)]
     try:
-        partitions: list[Any] = [None]
         if partition_map := getattr(channel, "partition_map", None):
-            former = _borrow_store(channel, None).connection.execute(
-                "SMEMBERS", partition_map.registry_key
-            )
-            partitions = list(dict.fromkeys([*partition_map.names, *map(bytes.decode, former)]))
-        for partition in partitions:
-            store = _borrow_store(channel, partition)
+            former = default.connection.execute("SMEMBERS", partition_map.registry_key)
+            others = {*partition_map.names, *map(bytes.decode, former)} - {DEFAULT_PARTITION}
+            stores += (_borrow_store(channel, each) for each in others)
+        for store in stores:
             served = map(bytes.decode, store.connection.execute("HKEYS", store.keys.queues))
             store.add_revoked(task_ids, *REVOKE_RETENTION, list({*app.amqp.queues, *served}))
     except ResponseError as error:
-        message = (
-            "Cannot store %d revoked task ids: %s. Workers that start later may run these jobs"
-        )
-        logger.warning(message, len(task_ids), error)
+        logger.warning("Cannot store a revoke: %s. Only running workers know of it", error)
     except channel.connection_errors as error:
         raise OperationalError(str(error)) from error
 
 
-def _borrow_store(channel: Any, partition: str | None) -> Store:
+def _locate(channel: Any, queue: str) -> tuple[list[OperatorStore], tuple[int, ...]]:
+    """Return the stores of a queue's partitions, and the priorities whose lists belong to it."""
+    partition_map = getattr(channel, "partition_map", None)
+    names = partition_map.get_partitions(queue) if partition_map else [DEFAULT_PARTITION]
+    stores = [_borrow_store(channel, each) for each in names]
+    used = get_used_priorities(current_app, queue, channel.priority_steps)
+    return stores, stores[0].keys.get_own_priorities(used)
+
+
+def _borrow_store(channel: Any, partition: str) -> OperatorStore:
     """Return a store that can send single commands and scripts over a channel. It raises the errors of redis-py."""
-    prefix = (
-        channel.partition_map.get_key_prefix(partition) if partition else channel.global_keyprefix
-    )
+    partition_map = getattr(channel, "partition_map", None)
+    prefix = partition_map.get_key_prefix(partition) if partition_map else channel.global_keyprefix
     connection: Any = SimpleNamespace(execute=get_plain_client(channel, prefix).execute_command)
-    return Store(connection, get_channel_keys(channel, prefix or "").names)
+    return OperatorStore(connection, get_channel_keys(channel, prefix or "").names)

@@ -123,7 +123,7 @@ def test_a_refusal_is_logged_because_the_broadcast_has_succeeded(app, start_redi
     server = start_redis("--min-replicas-to-write", "1", keep=False)
     app.conf.broker_url = server.url
     app.control.revoke("a")
-    assert "Cannot store 1 revoked task ids: " in caplog.text
+    assert "Cannot store a revoke: " in caplog.text
 
 
 @pytest.fixture
