@@ -1,0 +1,113 @@
+"""Extend an app's own calls to Kombu and Celery to the jobs that workers have moved out of Kombu's lists.
+
+This uses the connections of the caller's Kombu channel, which are pooled, and are replaced after a fork.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+from celery import Celery, current_app
+from kombu.exceptions import OperationalError
+
+from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.operations import audit
+from celery_strategies.broker.operations.lookup import count_backlog
+from celery_strategies.broker.operations.store import OperatorStore
+from celery_strategies.broker.publish import get_channel_keys, get_plain_client
+from celery_strategies.cluster.control import REVOKE_RETENTION
+from celery_strategies.cluster.partitions import DEFAULT_PARTITION
+from celery_strategies.publishing.sender import get_used_priorities
+
+logger = logging.getLogger(__name__)
+
+
+def count_due_jobs(channel: Any, queue: str) -> int | None:
+    """Count a queue's waiting jobs, or return None if Redis refuses that, as an ACL may for another app.
+
+    A job whose ETA is still to come does not count, since a stock worker would have taken it out of the queue.
+    """
+    (stores, priorities), now_ms = _locate(channel, queue), 1000 * time.time()
+    try:
+        return sum(
+            count_backlog(each, queue, priorities, None, "").queued
+            + each.connection.execute("ZCOUNT", each.keys.scheduled(queue), "-inf", now_ms)
+            for each in stores
+        )
+    except ResponseError:
+        return None
+
+
+def purge_hidden_jobs(channel: Any, queue: str, already_deleted: int) -> int:
+    """Delete the jobs of a queue that Kombu does not see, and return their number.
+
+    The audit log also counts those that Kombu has *already_deleted*. For a queue that shows no trace of the package,
+    no script runs, so an app that does not use it needs no further permission.
+
+    Raises:
+        OperationalError: The connection failed.
+    """
+    stores, priorities = _locate(channel, queue)
+    try:
+        if not any(_has_own_keys(each, QueueSpec(queue, priorities)) for each in stores):
+            return 0
+        deleted = sum(each.purge(queue, priorities) for each in stores)
+        if total := already_deleted + deleted:
+            actor, details = audit.Actor.for_current_user(), {"queue": queue, "changed": total}
+            audit.add_entry(_borrow_store(channel, DEFAULT_PARTITION), actor, "purge", details)
+    except channel.connection_errors as error:
+        raise OperationalError(str(error)) from error
+    return deleted
+
+
+def _has_own_keys(store: OperatorStore, queue: QueueSpec) -> bool:
+    """Return whether a queue has keys that Kombu's purge has left."""
+    keys, name = store.keys, queue.name
+    own_keys = [keys.state(name), keys.scheduled(name), *keys.usage(name), keys.unique_keys(name)]
+    try:
+        return bool(store.connection.execute("EXISTS", *own_keys, *keys.kombu_lists([queue])))
+    except ResponseError:  # An ACL may forbid these keys to an app that does not use the package.
+        return False
+
+
+def store_revokes(app: Celery, channel: Any, task_ids: Sequence[str]) -> None:
+    """Store revokes in every partition, as a worker does when it receives them. A refusal is logged.
+
+    Raises:
+        OperationalError: The connection failed.
+    """
+    stores = [default := _borrow_store(channel, DEFAULT_PARTITION)]
+    try:
+        if partition_map := getattr(channel, "partition_map", None):
+            former = default.connection.execute("SMEMBERS", partition_map.registry_key)
+            others = {*partition_map.names, *map(bytes.decode, former)} - {DEFAULT_PARTITION}
+            stores += (_borrow_store(channel, each) for each in others)
+        for store in stores:
+            served = map(bytes.decode, store.connection.execute("HKEYS", store.keys.queues))
+            store.add_revoked(task_ids, *REVOKE_RETENTION, list({*app.amqp.queues, *served}))
+    except ResponseError as error:
+        logger.warning("Cannot store a revoke: %s. Only running workers know of it", error)
+    except channel.connection_errors as error:
+        raise OperationalError(str(error)) from error
+
+
+def _locate(channel: Any, queue: str) -> tuple[list[OperatorStore], tuple[int, ...]]:
+    """Return the stores of a queue's partitions, and the priorities whose lists belong to it."""
+    partition_map = getattr(channel, "partition_map", None)
+    names = partition_map.get_partitions(queue) if partition_map else [DEFAULT_PARTITION]
+    stores = [_borrow_store(channel, each) for each in names]
+    used = get_used_priorities(current_app, queue, channel.priority_steps)
+    return stores, stores[0].keys.get_own_priorities(used)
+
+
+def _borrow_store(channel: Any, partition: str) -> OperatorStore:
+    """Return a store that can send single commands and scripts over a channel. It raises the errors of redis-py."""
+    partition_map = getattr(channel, "partition_map", None)
+    prefix = partition_map.get_key_prefix(partition) if partition_map else channel.global_keyprefix
+    connection: Any = SimpleNamespace(execute=get_plain_client(channel, prefix).execute_command)
+    return OperatorStore(connection, get_channel_keys(channel, prefix or "").names)
