@@ -329,9 +329,7 @@ def _wrap_revoke(revoke: Callable[..., object]) -> Callable[..., object]:
             with app.connection_or_acquire(options.get("connection")) as connection:
                 if connection.transport.driver_type == "redis":
                     task_ids = list(maybe_list(task_id) or ())
-                    _load("cluster.channel:store_revokes")(
-                        app, connection.default_channel, task_ids
-                    )
+                    _load("cluster.channel:store_revokes")(connection.default_channel, task_ids)
         return replies
 
     return revoke_and_store

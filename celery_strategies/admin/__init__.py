@@ -22,8 +22,8 @@ from celery_strategies.admin.snapshot import JobState, Snapshot
 from celery_strategies.broker.models import Retention
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
+from celery_strategies.broker.operations.backlog import Backlog
 from celery_strategies.broker.operations.limits import Limit
-from celery_strategies.broker.operations.lookup import Backlog
 from celery_strategies.broker.operations.workers import Worker
 from celery_strategies.broker.usage.ledger import RESOLUTIONS
 from celery_strategies.broker.usage.models import (

@@ -29,7 +29,6 @@ from celery_strategies.admin.explain import Explanation, explain_job, explain_ou
 from celery_strategies.admin.formatting import format_pause
 from celery_strategies.admin.jobs.cancel import Cancellation
 from celery_strategies.admin.jobs.custom_states import add_custom_states
-from celery_strategies.admin.jobs.locate import count_jobs_ahead, locate_jobs
 from celery_strategies.admin.jobs.operation import Operation, ProgressCallback
 from celery_strategies.admin.jobs.search import Search, StoreSearch
 from celery_strategies.admin.jobs.workflows import rejoin_chord
@@ -44,8 +43,8 @@ from celery_strategies.admin.models import (
     OperationResult,
 )
 from celery_strategies.admin.repair import repair_store
-from celery_strategies.admin.rollback import roll_back_queue, validate_rollback
-from celery_strategies.admin.snapshot import QUEUED_STATES, JobState, Snapshot
+from celery_strategies.admin.rollback import await_heartbeats, roll_back_queue, validate_rollback
+from celery_strategies.admin.snapshot import FINISHED_STATES, QUEUED_STATES, JobState, Snapshot
 from celery_strategies.admin.targets import check_tenant, find_stores
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
@@ -53,11 +52,11 @@ from celery_strategies.broker.models import Retention, is_broadcast_queue
 from celery_strategies.broker.models.ids import Target, parse_name
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
-from celery_strategies.broker.operations.browse import FailedMessage, QueuedMessage, parse_envelope
+from celery_strategies.broker.operations.backlog import Backlog, count_backlog
+from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.operations.diagnostics import probe_writes
-from celery_strategies.broker.operations.editing import Edit, StoredMessage
+from celery_strategies.broker.operations.editing import Edit
 from celery_strategies.broker.operations.limits import get_limits
-from celery_strategies.broker.operations.lookup import Backlog, count_backlog
 from celery_strategies.broker.operations.workers import Worker, get_workers
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.broker.usage.ledger import select_resolution
@@ -72,6 +71,7 @@ Name: TypeAlias = str | int | UUID
 Method = TypeVar("Method", bound=Callable[..., object])
 
 ALL_JOBS = JobSelector()
+UNFINISHED_STATES = set(JobState).difference(FINISHED_STATES)
 #: The default for the time that a search by id may take, in seconds.
 SEARCH_TIMEOUT = 10
 #: The pytest plugin closes these when it changes an app's broker.
@@ -225,26 +225,35 @@ class Client:
     ) -> dict[str, Job]:
         """Return those of some jobs that are still in the broker, by id. The others have ended, or are not published.
 
-        A job that exists throughout the call is always found, however it moves meanwhile, unless stock workers consume
-        its queue too. The call reads the waiting messages once, for any number of ids, until it has found them all.
+        A job that workers have seen is found by its id at once, in any backlog. For any other id, the call reads the
+        messages in Kombu's lists. Those are few in a queue with tenants, but in any other queue they are the backlog.
 
         Args:
             task_ids: The ids of the jobs.
             timeout: In seconds.
-            **scope: `queue` and `tenant`, which make the call faster. Pass the tenant if an id comes from a user.
+            **scope: `queue` and `tenant`, which a job must have. Pass the tenant if an id comes from a user.
 
         Raises:
             TimeoutError: The search has not finished in time, so nothing is known about the missing jobs.
         """
         if isinstance(task_ids, (str, bytes)):
             raise TypeError("task_ids must be a list of ids, and not a single one")
-        selector, deadline = JobSelector(**scope), time.monotonic() + timeout
+        selector = JobSelector(**scope)
         if not (ids := set(map(str, task_ids)) - {""}):
             return {}
-        jobs = list(locate_jobs(self.app, self.store, selector.replace(ids=ids), timeout).values())
-        return {
-            job.id: job for job in add_custom_states(self.app, jobs, deadline - time.monotonic())
-        }
+        return self._find_jobs(selector.replace(ids=ids), timeout, thorough=False)
+
+    def _find_jobs(
+        self, selector: JobSelector, timeout: float, *, thorough: bool
+    ) -> dict[str, Job]:
+        """Return one job for each id of a selector that has any, preferring one that has not finished."""
+        found, deadline = dict[str, Job](), time.monotonic() + timeout
+        for job in Search(self.app, self.store, selector, timeout, thorough=thorough):
+            found.setdefault(job.id, job)
+            if len(found) == len(selector.ids or ()):
+                break
+        jobs = add_custom_states(self.app, list(found.values()), deadline - time.monotonic())
+        return {job.id: job for job in jobs}
 
     def get_job(self, task_id: str | UUID, **options: Any) -> Job | None:
         """Return a job with its state and its progress, or None if `get_jobs` does not find it.
@@ -268,11 +277,11 @@ class Client:
         """
         deadline = time.monotonic() + options.get("timeout", SEARCH_TIMEOUT)
         job = self.get_job(task_id, **options)
-        if job is None or not isinstance(job.stored, QueuedMessage):
+        if job is None or job.stored.job_list is None:
             return None
         selector = JobSelector(tenant=job.tenant) if job.tenant else ALL_JOBS
         search = StoreSearch(self.app, self.store.partitions.get(job.partition), selector, deadline)
-        return 1 + count_jobs_ahead(search, job, job.stored)
+        return 1 + search.count_jobs_ahead(job, job.stored.job_list)
 
     @_connected
     def explain(
@@ -287,14 +296,16 @@ class Client:
 
         Args:
             task_id: The id of the job.
-            queue: Search only this queue, which is faster.
+            queue: Search only this queue.
             timeout: Seconds after which to raise TimeoutError.
             snapshot: A recent one, which saves taking another.
 
         Raises:
             JobNotFoundError: Neither the broker nor the result backend knows the id.
         """
-        if job := self.get_job(task_id, timeout=timeout, **{"queue": queue} if queue else {}):
+        selector = JobSelector(ids=[task_id])
+        selector = selector.replace(queue=queue) if queue else selector
+        for job in self._find_jobs(selector, timeout, thorough=timeout == math.inf).values():
             if not snapshot or any(each.unlisted for each in snapshot.queues.values()):
                 snapshot = self.get_snapshot(tenant=job.tenant)
             if job.queue not in snapshot.queues:
@@ -319,7 +330,8 @@ class Client:
             limit: The largest number of jobs to return, or None for all.
             timeout: Seconds after which to return the jobs found so far.
         """
-        search, jobs, timed_out = Search(self.app, self.store, selector, timeout), [], False
+        search = Search(self.app, self.store, selector, timeout, thorough=timeout == math.inf)
+        jobs, timed_out, was_classifying = [], False, search.is_classifying()
         try:
             for job in islice(search, offset, None if limit is None else offset + limit + 1):
                 jobs.append(job)  # noqa: PERF402  # A timeout must keep the jobs found so far.
@@ -329,7 +341,7 @@ class Client:
             jobs=add_custom_states(self.app, jobs[:limit]),
             has_more=limit is not None and len(jobs) > limit,
             timed_out=timed_out,
-            may_be_incomplete=search.may_have_missed_jobs(),
+            may_be_incomplete=was_classifying or search.is_classifying(),
             unknown_age=len(search.unknown_age),
             now=search.now,
         )
@@ -378,19 +390,19 @@ class Client:
         operation = self._begin("retry", selector, {JobState.FAILED}, start_over=start_over or None)
         now = operation.search.now
 
-        def retry(job: Job, message: StoredMessage) -> Edit | str:
+        def retry(job: Job) -> Edit | str:
             if job.is_revoked or job.has_expired(now):
                 return "revoked" if job.is_revoked else "expired"
             if is_broadcast_queue(job.queue):
                 return "broadcast"
-            if isinstance(message, FailedMessage) and message.is_redacted:
+            if job.stored.record and job.stored.record.fields["failure"].get("redacted"):
                 return "kept without arguments"
             if warning := rejoin_chord(self.app, job, dry_run=dry_run):
                 operation.warnings[warning] += 1
             replacement = rewrite_message(
-                message.raw, sent_at=time.time(), clear_checkpoint=start_over, has_failed=True
+                job.stored.raw, sent_at=time.time(), clear_checkpoint=start_over, has_failed=True
             )
-            return Edit(message, replacement, job.queue, job.priority or 0)
+            return Edit(job.stored, replacement, job.queue, job.priority or 0)
 
         return operation.run(retry, dry_run, on_progress)
 
@@ -417,14 +429,19 @@ class Client:
         operation = self._begin("run now", selector, {JobState.SCHEDULED, *QUEUED_STATES})
         now = operation.search.now
 
-        def run_now(job: Job, message: StoredMessage) -> Edit | str | None:
+        def run_now(job: Job) -> Edit | str | None:
             if (job.eta or 0) <= now:
                 return "already due" if selector.ids else None
             if job.is_revoked or job.has_expired(now):
                 return "revoked" if job.is_revoked else "expired"
-            if "eta" not in (parse_envelope(message.raw).get("headers") or ()):
+            if "eta" not in (parse_envelope(job.stored.raw).get("headers") or ()):
                 return "ETA in the body"
-            return Edit(message, rewrite_message(message.raw, sent_at=time.time(), clear_eta=True))
+            return Edit(
+                job.stored,
+                rewrite_message(job.stored.raw, sent_at=time.time(), clear_eta=True),
+                None,
+                job.priority or 0,
+            )
 
         return operation.run(run_now, dry_run, on_progress)
 
@@ -442,9 +459,10 @@ class Client:
 
         A job keeps its tenant and its ETA. It keeps its priority too, or gets the next higher one that the queue has.
         On a cluster, a job stays in its partition. It is skipped unless *to* is mapped to that partition.
+        Workers go on fetching meanwhile, so pause the queue first if the order of its jobs matters.
 
         Args:
-            selector: The jobs to move. Failed and broadcast jobs are not considered, and running ones are skipped.
+            selector: The jobs to move. Finished and broadcast jobs are not considered, and running ones are skipped.
             to: The name of the queue.
             create: Accept a queue that neither the app nor the broker knows.
             dry_run: Count the jobs, and change nothing.
@@ -454,25 +472,23 @@ class Client:
             StrategiesError: The queue is unknown or for broadcasts, or only failed jobs are selected.
             ValueError: The queue's name is invalid.
         """
-        operation = self._begin("move", selector, set(JobState) - {JobState.FAILED}, to=to)
-        search, configured = operation.search, self.app.amqp.queues.get(validate_name(to))
+        operation = self._begin("move", selector, UNFINISHED_STATES, to=to)
+        operation.search.ignores = lambda name: name == to or is_broadcast_queue(name)
+        configured = self.app.amqp.queues.get(validate_name(to))
         if not create:
             require_queue(self.app, self.store, to)
         if is_broadcast_queue(to) or (configured and is_broadcast(configured)):
             raise StrategiesError(f"cannot move jobs to {to}, which is a broadcast queue")
         if selector.queue == to:
             raise StrategiesError(f"the jobs are already in {to}")
-        for part in search.parts:
-            part.queues = [
-                name for name in part.queues if name != to and not is_broadcast_queue(name)
-            ]
         steps = get_consumed_priorities(self.app, to)
 
-        def move(job: Job, message: StoredMessage) -> Edit | str:
+        def move(job: Job) -> Edit | str:
             if not self.store.partitions.get(job.partition).is_mapped(to):
                 return f"in another partition than {to}"
+            raw = job.stored.record.render(for_kombu=True) if job.stored.record else job.stored.raw
             priority = steps[max(0, bisect_right(steps, job.priority or 0) - 1)]
-            return Edit(message, rewrite_message(message.raw, queue=to), to, priority)
+            return Edit(job.stored, rewrite_message(raw, queue=to), to, priority)
 
         return operation.run(
             move, dry_run, on_progress, applies_to_all=not self.store.partitions.map
@@ -493,7 +509,7 @@ class Client:
         runs to its end if it has none. Unlike Celery's `revoke`, this needs neither a worker nor remote control.
 
         Args:
-            selector: The jobs to cancel. Failed jobs are not considered, and those of task protocol 1 are skipped.
+            selector: The jobs to cancel. Finished jobs are not considered, and those of task protocol 1 are skipped.
             terminate: Also end running jobs by force, as `revoke(terminate=True)` does, and wait up to five seconds
                 for that. A prefork process that still runs its job then gets SIGKILL. This needs remote control, and a
                 pool other than `threads` and `solo`.
@@ -503,8 +519,7 @@ class Client:
         Raises:
             StrategiesError: Only failed jobs are selected.
         """
-        states = set(JobState) - {JobState.FAILED}
-        operation = self._begin("cancel", selector, states, terminate=terminate or None)
+        operation = self._begin("cancel", selector, UNFINISHED_STATES, terminate=terminate or None)
         return Cancellation(operation, terminate=terminate).run(dry_run, on_progress)
 
     @_connected
@@ -518,13 +533,13 @@ class Client:
         """Delete jobs. As with a purge, their results do not change, and their chains and chords are not told.
 
         Args:
-            selector: The jobs to delete, which includes failed ones unless it names states. Running jobs are skipped.
+            selector: The jobs to delete, which includes finished ones unless it names states. Running jobs are skipped.
             dry_run: Count the jobs, and change nothing.
             on_progress: Called now and then with the number of jobs changed so far.
         """
         operation = self._begin("delete", selector, set(JobState))
         return operation.run(
-            lambda _, message: Edit(message), dry_run, on_progress, applies_to_all=True
+            lambda job: Edit(job.stored), dry_run, on_progress, applies_to_all=True
         )
 
     @_connected
@@ -653,7 +668,8 @@ class Client:
     def roll_back(self, *queues: str) -> dict[str, int]:
         """Move jobs back to Kombu's lists, where stock workers find them, and return their number for each queue.
 
-        The jobs of dead workers are recovered first. If no worker is left, the package's Redis Functions are deleted.
+        The jobs of dead workers are recovered first. Workers that are stopping finish their jobs, and put back those
+        that they cannot finish. If no worker is left, the package's Redis Functions are deleted.
 
         Args:
             *queues: The queue names. By default, all queues.
@@ -662,6 +678,7 @@ class Client:
             StrategiesError: A worker with `-P strategies` consumes one of the queues, and would undo the rollback. Or
                 a queue is not in the default partition of a cluster.
         """
+        await_heartbeats(self.store)
         snapshot = collect_snapshot(self.app, self.store, thorough=True)
         moved = dict.fromkeys(
             queues or (each for each in snapshot.queues if not is_broadcast_queue(each)), 0

@@ -69,7 +69,7 @@ def collect_snapshot(
         store: A connection from :func:`~celery_strategies.admin.connection.connect`.
         usage_period: The seconds that the usage of queues and tenants covers, at most a day. Its start is rounded
             down: to a whole minute for up to 10 minutes, to 10 minutes for up to 2 hours, and otherwise to an hour.
-        thorough: See :func:`find_declared_queues`.
+        thorough: Scan even a large database for the queues that only producers know.
         tenant: Of a queue with too many tenants to list, read this one and few others.
 
     Returns:
@@ -78,7 +78,7 @@ def collect_snapshot(
     Raises:
         ValueError: The period is not positive, or is longer than a day.
     """
-    declared = find_declared_queues(app, store, thorough=thorough)
+    declared = find_declared_queues(app, store, math.inf if thorough else MAX_SCANNED_KEYS)
     read = partial(_collect_partition, app, declared, usage_period, tenant)
     if store.partitions.map is None:
         return read(store)
@@ -149,13 +149,13 @@ def _collect_partition(
     )
 
 
-def find_declared_queues(app: Celery, store: PartitionStore, *, thorough: bool) -> set[str]:
+def find_declared_queues(app: Celery, store: PartitionStore, max_keys: float) -> set[str]:
     """Return the queues that the app configures or maps to a partition, and those that have a binding.
 
-    Finding the bindings takes a scan of all keys. In a large database, the app's routes replace it unless *thorough*.
+    Finding the bindings takes a scan of all keys. Beyond *max_keys*, the app's routes replace it.
     """
     names = {*app.amqp.queues, *(store.partitions.map.by_queue if store.partitions.map else ())}
-    if thorough or queries.count_keys(store) <= MAX_SCANNED_KEYS:
+    if queries.count_keys(store) <= max_keys:
         return names | queries.get_bound_queues(store)
     routes = app.conf.task_routes.values() if isinstance(app.conf.task_routes, dict) else ()
     routed = (each.get("queue") if isinstance(each, dict) else each for each in routes)
@@ -317,6 +317,7 @@ class _Collector:
             paused=states[JobState.PAUSED],
             running=len(self.jobs_by_queue[name]),
             failed=record.failed_jobs,
+            succeeded=record.succeeded,
         )
         workers = [worker for worker in self.workers if worker.is_alive and name in worker.queues]
         workers = [worker for worker in workers if not worker.stopping]
@@ -433,9 +434,9 @@ class _Collector:
         if not (header := options.weight_header):
             return {}
         jobs = sorted(self.jobs_by_queue[queue], key=lambda job: job.started_at)
-        tags = {job.tenant: job.delivery_tag for job in jobs if job.tenant not in known}
-        messages = self.reader.read_reserved(list(tags.values()))
-        summaries = [summarize_message(parse_envelope(message.raw)) for message in messages]
+        latest = {job.tenant: job.reference.encode() for job in jobs if job.tenant not in known}
+        records = self.store.read_records(list(latest.values()))
+        summaries = [summarize_message(parse_envelope(each.message)) for each in records]
         return {
             each.get_tenant(options.tenant_header): each.get_weight(header) for each in summaries
         }

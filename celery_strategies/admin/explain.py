@@ -24,10 +24,9 @@ from celery_strategies.admin.formatting import (
 from celery_strategies.admin.jobs.custom_states import read_reports
 from celery_strategies.admin.messages import parse_time, summarize_message
 from celery_strategies.admin.models import Job
-from celery_strategies.admin.snapshot import JobState, Queue, Snapshot
+from celery_strategies.admin.snapshot import FINISHED_STATES, JobState, Queue, Snapshot
 from celery_strategies.broker.constants import LOCK_TTL_MS
 from celery_strategies.broker.models import DeliveryTag, LimitId
-from celery_strategies.broker.operations.browse import QueuedMessage, ReservedMessage
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.operations.workers import RunningJob, Worker
 from celery_strategies.cluster.stores import PartitionStore
@@ -106,7 +105,7 @@ def explain_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanat
     explanation = _explain_in_partition(store.partitions.get(job.partition), part, job)
     if partition is None:
         return explanation
-    reasons, is_waiting = explanation.reasons, job.state not in (JobState.RUNNING, JobState.FAILED)
+    reasons, is_waiting = explanation.reasons, job.state not in (JobState.RUNNING, *FINISHED_STATES)
     if is_waiting and job.queue in partition.left_behind and not part.queues[job.queue].consumers:
         command = get_drain_command(partition, job.queue)
         message = f"{job.queue} is no longer mapped to this partition. Drain it with `{command}`"
@@ -118,11 +117,11 @@ def _explain_in_partition(store: PartitionStore, snapshot: Snapshot, job: Job) -
     """Explain a job by the state of its partition alone, since only that partition's workers can fetch it."""
     description = _describe_job(store, snapshot, job) + _describe_progress(job, snapshot.now)
     description, message = description + _describe_key(job), job.stored
-    if not isinstance(message, QueuedMessage):
+    if message.job_list is None:
         return Explanation(description, [])
     queue = snapshot.queues.get(job.queue)
     job_lists = queue.job_lists if queue else []
-    job_list = next((each for each in job_lists if each.key == message.job_list.key), None)
+    job_list = next((each for each in job_lists if each.is_same(message.job_list)), None)
     if queue is None or job_list is None:
         reason = Reason(FetchStep.POSITION, "the job has only just arrived where it is. Ask again")
         return Explanation(description, [reason])
@@ -137,8 +136,11 @@ def _describe_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> str:
     """Return the phrase for :attr:`Explanation.description`."""
     if job.failure:
         return f"has failed with {job.failure.error}: {job.failure.reason}"
-    if isinstance(job.stored, ReservedMessage):
-        description = _describe_reservation(store, snapshot, job.stored.tag)
+    if job.finished_at is not None:
+        return f"has succeeded on {job.worker} at {format_time(job.finished_at)}"
+    if job.state is JobState.RUNNING:
+        record = job.stored.record
+        description = _describe_reservation(store, snapshot, record.tag if record else None)
         if job.is_revoked:
             description += ". It is revoked, and stops at its next checkpoint, if it has one"
         return description

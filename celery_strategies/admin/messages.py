@@ -11,6 +11,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from celery_strategies.broker.constants import (
     CHECKPOINT_PROPERTY,
+    CRASHES_PROPERTY,
     DUE_AT_PROPERTY,
     LAST_ERROR_PROPERTY,
     MAX_WEIGHT,
@@ -142,6 +143,7 @@ def rewrite_message(
         if clear_checkpoint:
             properties.pop(CHECKPOINT_PROPERTY, None)
         if has_failed:
+            properties.pop(CRASHES_PROPERTY, None)
             properties.pop(LAST_ERROR_PROPERTY, None)  # The failure came after it.
             properties[OPERATOR_RETRIES_PROPERTY] = (
                 _get_count(properties, OPERATOR_RETRIES_PROPERTY) + 1

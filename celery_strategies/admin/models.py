@@ -12,10 +12,10 @@ from dataclasses import dataclass, field, fields
 from functools import lru_cache
 from typing import Any
 
-from celery_strategies.admin.snapshot import JobState
+from celery_strategies.admin.snapshot import FINISHED_STATES, JobState
 from celery_strategies.broker.models import UniqueMode
 from celery_strategies.broker.models.ids import parse_name
-from celery_strategies.broker.operations.browse import Message
+from celery_strategies.broker.operations.browse import StoredJob
 
 
 @dataclass(frozen=True)
@@ -55,10 +55,11 @@ class Job:
         sent_at: When the job was published. Only producers that load this package record that.
         eta: Before this time, the job does not start.
         expires: After this time, a worker discards the job.
-        worker: The name of the worker that runs the job, or on which it has failed.
+        worker: The name of the worker that runs the job, or on which it has ended.
         started_at: When a running job was fetched. After a yield, that is when it has resumed.
+        finished_at: When a failed or succeeded job has ended, by the Redis clock.
         failure: Set for a failed job.
-        is_revoked: Whether the job's id is revoked, so that it will be discarded, or stopped at its next checkpoint.
+        is_revoked: Whether the job is revoked, so that it will be discarded, or stopped at its next checkpoint.
         unique: `"start"`, `"end"` or `"debounce"` while the job holds a unique key, else None.
         merged_calls: How many later calls were merged into the job.
         partition: On a cluster, the partition that has the job.
@@ -87,9 +88,10 @@ class Job:
     eta: float | None
     expires: float | None
     #: The message and its place in Redis. Not part of the public API.
-    stored: Message = field(repr=False, compare=False)
+    stored: StoredJob = field(repr=False, compare=False)
     worker: str | None = None
     started_at: float | None = None
+    finished_at: float | None = None
     failure: JobFailure | None = None
     is_revoked: bool = False
     unique: UniqueMode | None = None
@@ -105,10 +107,8 @@ class Job:
 
     @property
     def since(self) -> float | None:
-        """When the job's age began: at its failure, else its start or its yield, else its publication."""
-        if self.failure:
-            return self.failure.failed_at
-        return self.started_at or self.yielded_at or self.sent_at
+        """When the job's age began: at its end, else its start or its yield, else its publication."""
+        return self.finished_at or self.started_at or self.yielded_at or self.sent_at
 
     def has_expired(self, now: float) -> bool:
         """Return whether a worker would discard the job as expired. It does not once the job runs or has yielded.
@@ -116,7 +116,7 @@ class Job:
         Args:
             now: The current time.
         """
-        if self.started_at or self.has_yielded:
+        if self.started_at or self.has_yielded or self.state is JobState.SUCCEEDED:
             return False
         return self.expires is not None and self.expires < now
 
@@ -133,10 +133,11 @@ class JobSelector:
         ids: Any of these ids.
         root_id: The id of the first job of a workflow: of a chain, or the jobs that a job has published. A group
             or chord that no job has published has no root, so pass the id of its `GroupResult`.
+        arguments: Words that all occur in the job's arguments as Celery logs them, ignoring case.
         error: The name of an exception class, in which `*` matches any text. Only failed jobs have one.
         reason: Text that a failed job's reason contains, ignoring case.
-        worker: The name of the worker that runs the job, or on which it has failed.
-        older_than: Seconds since the job has failed, else started or yielded, else was published.
+        worker: The name of the worker that runs the job, or on which it has ended.
+        older_than: Seconds since the job has ended, else started or yielded, else was published.
         newer_than: Likewise. A job of unknown age matches neither.
 
     Raises:
@@ -149,6 +150,7 @@ class JobSelector:
     tenant: str | None = None
     ids: Collection[str] | None = None
     root_id: str | None = None
+    arguments: str | None = None
     error: str | None = None
     reason: str | None = None
     worker: str | None = None
@@ -168,7 +170,7 @@ class JobSelector:
             if name in ("older_than", "newer_than"):
                 if not isinstance(value, int | float) or not 0 <= value < math.inf:
                     raise ValueError(f"{name} = {value!r}: must be a number of seconds")
-            elif not value:
+            elif not value or (name == "arguments" and str(value).isspace()):
                 raise ValueError(f"{name} must not be empty")
             elif isinstance(value, str) == (name in ("states", "ids")):
                 kind = "a list" if name in ("states", "ids") else "a string"
@@ -197,7 +199,7 @@ class JobSelector:
         if self.error or self.reason:
             states &= {JobState.FAILED}
         if self.worker:
-            states &= {JobState.RUNNING, JobState.FAILED}
+            states &= {JobState.RUNNING, *FINISHED_STATES}
         return states
 
     def matches(self, job: Job, now: float) -> bool | None:
@@ -215,6 +217,7 @@ class JobSelector:
             and self.worker in (None, job.worker)
             and (self.states is None or job.state in self.states)
             and (self.ids is None or job.id in self.ids)
+            and _has_words(job.arguments, self.arguments)
             and _matches_pattern(self.task, job.task)
             and _matches_pattern(self.error, failure.error if failure else None)
             and (not self.reason or (failure and self.reason.lower() in failure.reason.lower()))
@@ -226,6 +229,11 @@ class JobSelector:
             return None
         age = max(0, now - job.since)
         return (self.older_than or 0) <= age and (self.newer_than is None or age < self.newer_than)
+
+
+def _has_words(text: str | None, words: str | None) -> bool:
+    """Return whether a text contains each of some words, ignoring case."""
+    return all(word in (text or "").casefold() for word in (words or "").casefold().split())
 
 
 def _matches_pattern(pattern: str | None, name: str | None) -> bool:
@@ -245,11 +253,11 @@ class JobPage:
 
     Attributes:
         jobs: Running jobs first. Then, queue by queue, the queued jobs (each tenant's in fetch order) and the
-            scheduled ones (earliest first). Then the failed jobs, newest first.
+            scheduled ones (earliest first). Then the failed and the succeeded jobs, each newest first. Jobs that are
+            selected by id are in any order.
         has_more: Whether more jobs match.
         timed_out: Whether the search has ended early, so that more jobs may match.
-        may_be_incomplete: Whether a backlog was being classified, or scanned by another operation, so that jobs may be
-            missing from the page.
+        may_be_incomplete: Whether a backlog was being classified, so that jobs may be missing from the page.
         unknown_age: The number of jobs that were left out only because their age is unknown.
         now: When the search began, by the Redis clock.
     """

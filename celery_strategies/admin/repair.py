@@ -15,6 +15,8 @@ REINDEX_BATCH_SIZE = 100
 def repair_store(store: PartitionStore, *, dry_run: bool) -> list[str]:
     """Repair one partition, and return a line for each problem. A dry run checks neither wait lists nor counters."""
     problems = []
+    if count := store.restore_references(dry_run=dry_run):
+        problems.append(f"{format_count(count)} missing from all queues and workers")
     for queue, unindexed in sorted(diagnostics.find_unindexed_subqueues(store).items()):
         batches = chunks(iter(unindexed), REINDEX_BATCH_SIZE)
         if count := sum(

@@ -2,19 +2,42 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 
 from celery_strategies.admin.snapshot import Snapshot
+from celery_strategies.broker.operations.queries import get_time
+from celery_strategies.broker.operations.workers import Worker, get_workers
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
 
+#: In seconds: the longest wait for heartbeats, the time between two looks, and the delay from which one is late.
+MAX_WAIT, POLL_INTERVAL, MAX_DELAY = 15, 0.1, 1
+
+
+def await_heartbeats(store: PartitionStore) -> None:
+    """Wait until each worker that may just have been killed has sent a heartbeat, or its lease has ended.
+
+    No stock worker recovers its jobs later. Those are the workers that are late, and the stopping ones with jobs.
+    """
+    deadline, start = time.monotonic() + MAX_WAIT, get_time(store)
+
+    def is_in_doubt(worker: Worker) -> bool:
+        is_late = start - worker.last_heartbeat > worker.heartbeat_interval + MAX_DELAY
+        is_finishing = worker.stopping and bool(worker.running_jobs)
+        return worker.is_alive and worker.last_heartbeat < start and (is_late or is_finishing)
+
+    while any(map(is_in_doubt, get_workers(store, get_time(store)))):
+        if time.monotonic() > deadline:
+            return
+        time.sleep(POLL_INTERVAL)
+
 
 def validate_rollback(snapshot: Snapshot, queue: str) -> None:
     """Raise StrategiesError if a worker would undo a queue's rollback, or stock workers cannot reach its jobs."""
-    snapshot.get_queue(queue)  # Raises if it is unknown.
-    # Even a stopping worker may still put jobs back.
-    workers = [each for each in snapshot.workers if each.is_alive and queue in each.queues]
+    found = snapshot.get_queue(queue)  # Raises if it is unknown.
+    workers = found.consumers + found.standby
     if names := ", ".join(worker.name for worker in workers):
         raise StrategiesError(f"{queue} still has consumers: stop {names} first")
     partitions = snapshot.partitions.values()

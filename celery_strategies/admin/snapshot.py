@@ -24,7 +24,7 @@ MIN_FLAGGED_RETRIES = 4
 
 
 class JobState(str, Enum):
-    """The state of an unfinished job. Each job is in exactly one."""
+    """The state of a job in Redis. Each job is in exactly one."""
 
     #: Queued, and not in one of the states below. The limit of its queue or tenant may still delay it.
     WAITING = "waiting"
@@ -38,10 +38,14 @@ class JobState(str, Enum):
     RUNNING = "running"
     #: Kept after its last attempt has failed, or because no worker could run it.
     FAILED = "failed"
+    #: Kept without its body, because of ``strategies_keep_succeeded``.
+    SUCCEEDED = "succeeded"
 
 
 #: The states of the jobs in a backlog.
 QUEUED_STATES = frozenset((JobState.WAITING, JobState.THROTTLED, JobState.PAUSED))
+#: The states of the jobs that have ended, and are kept.
+FINISHED_STATES = (JobState.FAILED, JobState.SUCCEEDED)
 
 
 class Wait(NamedTuple):
@@ -120,6 +124,7 @@ class JobCounts:
     paused: int
     running: int
     failed: int
+    succeeded: int = 0
 
     @classmethod
     def add_up(cls, parts: Iterable[JobCounts]) -> JobCounts:

@@ -13,7 +13,7 @@ from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import queries
-from celery_strategies.broker.operations.lookup import count_backlog
+from celery_strategies.broker.operations.backlog import count_backlog
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, suggest_name

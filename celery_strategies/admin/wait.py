@@ -9,11 +9,7 @@ from dataclasses import replace
 from celery_strategies.admin.messages import MessageSummary, summarize_message
 from celery_strategies.admin.snapshot import Queue, Wait
 from celery_strategies.broker.models import STARVATION_SECONDS
-from celery_strategies.broker.operations.browse import (
-    MessageReader,
-    get_fingerprint,
-    parse_envelope,
-)
+from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.operations.queries import JobList, QueueRecord
 
 
@@ -25,8 +21,8 @@ def add_waits(reader: MessageReader, queue: Queue, record: QueueRecord, now: flo
     # These lists count for the queue. A tenant or task that exceeds its limit delays only itself, as intended.
     ready = set()
     measured = [each for each in queue.job_lists if _is_measured(queue, each)]
-    for job_list, raw in reader.peek(measured):
-        summary = summarize_message(parse_envelope(raw))
+    for job_list, stored in reader.peek(measured):
+        summary = summarize_message(parse_envelope(stored.raw))
         # A job that has yielded is in a throttled subqueue only to keep its place in a limit or a group.
         is_held = job_list.waits_for and (job_list.is_blocked or not summary.has_yielded)
         age = (
@@ -37,7 +33,7 @@ def add_waits(reader: MessageReader, queue: Queue, record: QueueRecord, now: flo
         has_room = not job_list.is_subqueue or queue.tenants[job_list.tenant].get_capacity(now)
         if has_room and not is_held:
             ready.add(job_list)
-            is_next = fingerprint and get_fingerprint(raw) == fingerprint
+            is_next = fingerprint and stored.fingerprint == fingerprint
             if is_next and queue.limit.get_capacity(now):
                 stalled_seconds = max(0, now - next_since)
                 age = age or Wait(stalled_seconds, is_lower_bound=True)
@@ -91,10 +87,10 @@ def _get_age(
     """
     if (first.eta or 0) <= now and not first.has_yielded:
         return _get_job_age(first, now)
-    batch = reader.read_front(job_list)
+    batch = next(reader.iter_list("", job_list), [])
     ages: list[Wait | None] = []
-    for raw in batch:
-        summary = summarize_message(parse_envelope(raw))
+    for stored in batch:
+        summary = summarize_message(parse_envelope(stored.raw))
         if (summary.eta or 0) <= now:
             ages.append(_get_job_age(summary, now))
             if not summary.has_yielded:

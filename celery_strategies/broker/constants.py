@@ -47,12 +47,14 @@ UNRESOLVED_HEADER = "fair_unresolved"
 AWAITED_HEADER = "x-strategies-awaited"
 #: The message property that counts how often operators have retried a job.
 OPERATOR_RETRIES_PROPERTY = "operator_retries"
-#: The last field of a unique or debounced job's envelope. See ``UniqueTrailer``.
-TRAILER_FIELD = "unique"
-#: The last byte but one of a message with that field, whose value is a string. Any other message ends with two braces.
-TRAILER_BYTE = ord('"')
-#: This many bytes at the end of a message identify it, because they include its delivery tag.
-FINGERPRINT_BYTES = 1000
+#: The message property with the number of processes that have died with a job.
+CRASHES_PROPERTY = "crashes"
+#: The field of a unique or debounced job's envelope that has its ``UniqueClaim``.
+UNIQUE_FIELD = "unique"
+#: The id of a message that has no task id begins with this.
+DERIVED_ID_PREFIX = "message-"
+#: For how many seconds an expired revoke is kept, for messages that were published before its expiry.
+REVOKE_GRACE = 30 * 86_400
 #: Weights are bounded because a weight such as 1e-17 would exhaust the precision of the queue's virtual time.
 MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 
@@ -68,6 +70,8 @@ LAYOUT_ERROR = (
 
 # Fair share
 
+#: In a subqueue, the jobs that have come due or were requeued have scores below this.
+DUE_BELOW = -(10**12)
 #: The classifier notes a tenant whose subqueue grows to 2 to the power of this. See ``note_if_large``.
 MIN_LARGE_LEVEL = 7
 #: Virtual times are integers, which Redis parses much faster than fractions. One job (or, when sharing by time, one
@@ -101,8 +105,6 @@ RUN_TIME_SMOOTHING = 8
 MIN_HEARTBEAT_INTERVAL_MS = round(1000 * MIN_HEARTBEAT_INTERVAL)
 #: Under ``least_busy``, this many slots of a worker first serve the queues of which none of them has a job.
 SPREAD_SLOTS = 20
-#: A worker's reservations are refreshed within this many heartbeat intervals.
-HEARTBEATS_PER_REFRESH = 8
 #: How long an owner without a running job keeps the lock of a queue if it does not renew it.
 LOCK_TTL_MS = 2000
 
@@ -132,10 +134,8 @@ NEARLY_FULL = 0.8
 
 #: The reservations of a stopped or dead worker that one call settles.
 UNREGISTER_BATCH_SIZE = 25
-#: The messages that one step of an operator's scan reads or moves.
-SCAN_BATCH_SIZE = 500
-#: How far from the front of a list a job can be removed directly. The time for that grows with the distance.
-MAX_LREM_DEPTH = 1000
+#: The jobs that one call deletes in a purge.
+PURGE_BATCH_SIZE = 250
 
 #: The URL schemes of a cluster, and whether each uses TLS.
 CLUSTER_SCHEMES = {"redis-cluster": False, "valkey-cluster": False, "rediss-cluster": True}

@@ -7,7 +7,13 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from celery_strategies.broker.constants import KEY_ROOT
-from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueSpec, SubqueueId
+from celery_strategies.broker.models import (
+    ALL_PRIORITIES,
+    LimitId,
+    QueueSpec,
+    RecordState,
+    SubqueueId,
+)
 
 #: What follows ``KEY_ROOT`` in each key. A script gets the key ``jobs`` with ``keys.jobs(queue, priority, subqueue)``.
 TEMPLATES = {
@@ -16,6 +22,10 @@ TEMPLATES = {
     "queues": "queues",
     "workers": "workers",
     "running": "running",
+    "records": "records",
+    "messages": "messages",
+    "repeats": "repeats",
+    "outbox": "outbox",
     "revoked": "revoked",
     "paused_tasks": "paused_tasks",
     "tenant_overrides": "tenant_overrides",
@@ -29,8 +39,7 @@ TEMPLATES = {
     "running_pruned": "running_pruned",
     "overrides": "overrides",
     "retention": "retention",
-    "evictable_bytes": "evictable_bytes",
-    "protected_bytes": "protected_bytes",
+    "kept_bytes": "kept_bytes:<kind>",
     "subscriptions": "subscriptions",
     "worker": "worker:<id>",
     "requeued": "requeued:<id>",
@@ -38,12 +47,8 @@ TEMPLATES = {
     "usage_report_number": "usage_report_number:<id>",
     "usage_queues": "usage_queues",
     "worker_ids": "worker_ids:<name>",
-    "unknown_since": "unknown_since:<task_id>",
-    "lookups": "lookups",
-    "lookup": "lookup:<task_id>",
     "limit": "limit:<limit>",
     "blocked_queues": "blocked_queues:<limit>",
-    "crashes": "crashes:<digest>",
     "unique": "unique:<digest>",
     "generations": "generations:<digest>",
     "audit_log": "audit_log:<stream>",
@@ -51,14 +56,14 @@ TEMPLATES = {
     "foreign_value": "displaced:<key>",
     "state": "{<queue>}:state",
     "scheduled": "{<queue>}:scheduled",
-    "scheduled_counts": "{<queue>}:scheduled_counts",
-    "dead": "{<queue>}:dead",
+    "failed": "{<queue>}:failed",
+    "succeeded": "{<queue>}:succeeded",
+    "by_tenant": "{<queue>}:by_tenant",
     "consumers": "{<queue>}:consumers",
     "marker": "{<queue>}:marker",
     "yield_claim": "{<queue>}:yield_claim",
     "yield_candidate": "{<queue>}:yield_candidate",
     "classifier": "{<queue>}:classifier",
-    "editor": "{<queue>}:editor",
     "run_times": "{<queue>}:run_times",
     "timers": "{<queue>}:timers",
     "promoter": "{<queue>}:promoter",
@@ -74,10 +79,7 @@ TEMPLATES = {
     "subqueues": "{<queue>}:subqueues:<priority>",
     "loads": "{<queue>}:loads:<priority>",
     "wait_list": "{<queue>}:wait_list:<limit>",
-    "report_attempts": "{<queue>}:report_attempts:<id>",
     "jobs": "{<queue>}:jobs:<priority>:<subqueue>",
-    "due": "{<queue>}:due:<priority>:<subqueue>",
-    "scanned": "{<queue>}:scanned:<priority>:<subqueue>",
     "unblocked": "{<queue>}:unblocked:<priority>:<tenant>",
 }
 #: Matches a parameter of a template.
@@ -115,6 +117,9 @@ class Keys:
         self.workers = self._build("workers")
         self.running = self._build("running")
         self.layout = self._build("layout")
+        self.records = self._build("records")
+        self.messages = self._build("messages")
+        self.outbox = self._build("outbox")
         self.revoked = self._build("revoked")
         self.subscriptions = self._build("subscriptions")
         self.overrides = self._build("overrides")
@@ -182,34 +187,24 @@ class Keys:
         return self._build("loads", queue, priority)
 
     def jobs(self, queue: str, priority: int, subqueue: SubqueueId) -> str:
-        """Return the key of the list with a subqueue's messages."""
+        """Return the key of the sorted set with a subqueue's references."""
         return self._build("jobs", queue, priority, subqueue.encode())
-
-    def due(self, queue: str, priority: int, subqueue: SubqueueId) -> str:
-        """Return the key of the list with a subqueue's due and requeued messages, which precede the others."""
-        return self._build("due", queue, priority, subqueue.encode())
-
-    def scanned(self, queue: str, priority: int, subqueue: SubqueueId) -> str:
-        """Return the key of the list with the messages that an unfinished scan has taken from :meth:`jobs`."""
-        return self._build("scanned", queue, priority, subqueue.encode())
 
     def unblocked(self, queue: str, priority: int, tenant: str | None) -> str:
         """Return the key of the sorted set of a tenant's throttled subqueues that wait only for the tenant's turn."""
         return self._build("unblocked", queue, priority, SubqueueId(tenant).encode())
 
     def jobs_pattern(self) -> str:
-        """Return a glob pattern that matches the lists of all subqueues, among other keys."""
-        return self.root + "{*}:*:[0-9]:*"
+        """Return a glob pattern that matches the keys of all subqueues."""
+        return self.root + "{*}:jobs:[0-9]:*"
 
     def parse_jobs(self, key: str) -> tuple[str, int, SubqueueId] | None:
-        """Return the queue, priority and subqueue in the key of a subqueue's list, else None."""
-        match = re.fullmatch(
-            r"\{(.+?)\}:(?:jobs|due|scanned):(\d):(.*)", key.removeprefix(self.root), re.DOTALL
-        )
+        """Return the queue, priority and subqueue in the key of a subqueue, else None."""
+        match = re.fullmatch(r"\{(.+?)\}:jobs:(\d):(.*)", key.removeprefix(self.root), re.DOTALL)
         return (match[1], int(match[2]), SubqueueId.parse(match[3])) if match else None
 
     def scheduled(self, queue: str) -> str:
-        """Return the key of the sorted set of messages that wait for their ETA."""
+        """Return the key of the sorted set of the jobs that wait for their ETA."""
         return self._build("scheduled", queue)
 
     def timers(self, queue: str) -> str:
@@ -220,9 +215,17 @@ class Keys:
         """Return the key of the sorted set of the failed jobs that must still take Celery's failure path."""
         return self._build("unreported", queue)
 
-    def dead(self, queue: str) -> str:
-        """Return the key of a queue's stream of failed jobs."""
-        return self._build("dead", queue)
+    def failed(self, queue: str) -> str:
+        """Return the key of the sorted set of a queue's failed jobs."""
+        return self._build("failed", queue)
+
+    def job_set(self, queue: str, state: RecordState) -> str:
+        """Return the key of the sorted set of a queue's scheduled, failed or succeeded jobs."""
+        return self._build(state.value, queue)
+
+    def by_tenant(self, queue: str) -> str:
+        """Return the key of the sorted set that lists those jobs, and the throttled subqueues, by tenant."""
+        return self._build("by_tenant", queue)
 
     def evictable(self, queue: str) -> str:
         """Return the key of the sorted set of the failed jobs that the retention may drop."""
@@ -236,9 +239,9 @@ class Keys:
         """Return the key of the sorted set of the unique keys that a queue's jobs hold."""
         return self._build("unique_keys", queue)
 
-    def leases(self, queue: str) -> tuple[str, str]:
-        """Return the keys that exist while a queue's backlog is being classified, or scanned by an operator."""
-        return self._build("classifier", queue), self._build("editor", queue)
+    def classifier(self, queue: str) -> str:
+        """Return the key that exists while a queue's backlog is being classified."""
+        return self._build("classifier", queue)
 
     def usage(self, queue: str) -> tuple[str, ...]:
         """Return the keys of a queue's usage: the ledger, the reports that it lacks, and the latest counts."""

@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.keys import Keys, KombuNames
-from celery_strategies.broker.models import UniqueMode, UniqueTrailer
+from celery_strategies.broker.models import UniqueClaim, UniqueMode
 from celery_strategies.broker.scripts import load_script
 
 #: Messages per LPUSH. Redis is single-threaded, so a larger command would delay other clients.
@@ -46,8 +46,6 @@ class UniqueCall(NamedTuple):
     delay_ms: float = 0
     expires_at: float | None = None
     max_wait_ms: float | None = None
-    #: The string that stands for the task id in the message of a debounced job.
-    id_placeholder: str | None = None
     #: The token of a job whose result is stored, and which therefore no longer holds the key, although it is not acked.
     finished_token: str | None = None
 
@@ -131,9 +129,9 @@ def push_unique(channel: Any, call: UniqueCall) -> PublishResult:
     return _parse_result(_run_script(channel, prefix, "publish_unique", *call.get_arguments()))
 
 
-def release_unique(channel: Any, trailer: UniqueTrailer) -> None:
+def release_unique(channel: Any, claim: UniqueClaim) -> None:
     """Free the key of a message that a stock worker has received over this channel."""
-    _run_script(channel, channel.global_keyprefix or "", "release_unique", trailer.encode())
+    _run_script(channel, channel.global_keyprefix or "", "release_unique", claim.encode())
 
 
 def get_plain_client(channel: Any, prefix: str | None = None) -> Any:

@@ -71,7 +71,6 @@ local function copy_globals() if not redis then {_GLOBALS} = get_globals() end e
 """
 #: The names that ``_keys.lua`` defines by itself.
 _OTHER_KEYS = ("kombu_list", "displaced")
-_KOMBU_KEYS = ("unacked", "unacked_index")
 _COMMENT_LINE = re.compile(r"^ *--.*$", re.MULTILINE)
 #: An argument of a call, with up to two levels of parentheses, and a key with its arguments.
 _ARGUMENT = r"(?:[^(),]|\((?:[^()]|\([^()]*\))*\))+"
@@ -172,8 +171,8 @@ def _expand_key(match: re.Match[str]) -> str:
     name, arguments = match[1], match[2] or ""
     if name in _OTHER_KEYS:
         return match[0]
-    if name in _KOMBU_KEYS:
-        return f"(ARGV[1] .. kombu_names.{name.upper()}_KEY)"
+    if name == "unacked_index":
+        return "(ARGV[1] .. kombu_names.UNACKED_INDEX_KEY)"
     # The parts alternate between text and the names of parameters.
     texts, values = PARAMETER.split(TEMPLATES[name])[::2], re.findall(_ARGUMENT, arguments)
     if len(values) != len(texts) - 1:

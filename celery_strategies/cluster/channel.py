@@ -11,13 +11,14 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from celery import Celery, current_app
+from celery import current_app
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.models.records import format_time_bound
 from celery_strategies.broker.operations import audit
-from celery_strategies.broker.operations.lookup import count_backlog
+from celery_strategies.broker.operations.backlog import count_backlog
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.publish import get_channel_keys, get_plain_client
 from celery_strategies.cluster.control import REVOKE_RETENTION
@@ -32,11 +33,11 @@ def count_due_jobs(channel: Any, queue: str) -> int | None:
 
     A job whose ETA is still to come does not count, since a stock worker would have taken it out of the queue.
     """
-    (stores, priorities), now_ms = _locate(channel, queue), 1000 * time.time()
+    (stores, priorities), now = _locate(channel, queue), format_time_bound(time.time())
     try:
         return sum(
             count_backlog(each, queue, priorities, None, "").queued
-            + each.connection.execute("ZCOUNT", each.keys.scheduled(queue), "-inf", now_ms)
+            + each.connection.execute("ZLEXCOUNT", each.keys.scheduled(queue), "-", now)
             for each in stores
         )
     except ResponseError:
@@ -75,7 +76,7 @@ def _has_own_keys(store: OperatorStore, queue: QueueSpec) -> bool:
         return False
 
 
-def store_revokes(app: Celery, channel: Any, task_ids: Sequence[str]) -> None:
+def store_revokes(channel: Any, task_ids: Sequence[str]) -> None:
     """Store revokes in every partition, as a worker does when it receives them. A refusal is logged.
 
     Raises:
@@ -88,8 +89,7 @@ def store_revokes(app: Celery, channel: Any, task_ids: Sequence[str]) -> None:
             others = {*partition_map.names, *map(bytes.decode, former)} - {DEFAULT_PARTITION}
             stores += (_borrow_store(channel, each) for each in others)
         for store in stores:
-            served = map(bytes.decode, store.connection.execute("HKEYS", store.keys.queues))
-            store.add_revoked(task_ids, *REVOKE_RETENTION, list({*app.amqp.queues, *served}))
+            store.revoke(task_ids, *REVOKE_RETENTION)
     except ResponseError as error:
         logger.warning("Cannot store a revoke: %s. Only running workers know of it", error)
     except channel.connection_errors as error:

@@ -53,18 +53,18 @@ class ControlStore:
     def load_revoked(self) -> None:
         """Add the stored revokes to those that the worker knows."""
         for store in self._revoke_stores:
-            state.revoked.update(store.prune_and_get_revoked(*REVOKE_RETENTION))
+            state.revoked.update(store.get_revoked())
 
-    def add_revoked(self, task_ids: Sequence[str], queues: Sequence[str]) -> None:
-        """Store revokes where workers that start later read them, with the arguments of ``Store.add_revoked``."""
+    def revoke(self, task_ids: Sequence[str], *, renew: bool) -> None:
+        """Store revokes where this worker and those that start later read them. See ``Store.revoke``."""
         for store in self._revoke_stores:
-            store.add_revoked(task_ids, *REVOKE_RETENTION, queues)
+            store.revoke(task_ids, *REVOKE_RETENTION, renew=renew)
 
-    def copy_revoked(self, task_ids: Sequence[str], queues: Sequence[str]) -> None:
-        """Store revokes in the other partitions, where producers of unique jobs and commands read them."""
+    def copy_revoked(self, task_ids: Sequence[str]) -> None:
+        """Store revokes in the other partitions, which may have the jobs and no worker."""
         for store in self._partitions.get_all():
             if store not in self._revoke_stores:
-                self._copiers.setdefault(store, RevokeCopier(store)).copy(task_ids, queues)
+                self._copiers.setdefault(store, RevokeCopier(store)).copy(task_ids)
 
     def audit(self, command: str, details: Mapping[str, object]) -> None:
         """Record a command in the audit log, unless another worker that has received it was first."""
@@ -130,13 +130,13 @@ class RevokeCopier:
     def __init__(self, store: PartitionStore) -> None:
         self._store = store
         #: The arguments of the calls to :meth:`copy` that have not succeeded. A thread runs while there are any.
-        self._pending: deque[tuple[Sequence[str], Sequence[str]]] = deque()
+        self._pending: deque[Sequence[str]] = deque()
         self._lock = threading.Lock()
 
-    def copy(self, task_ids: Sequence[str], queues: Sequence[str]) -> None:
-        """Store revokes, now or as soon as the partition accepts them, with the arguments of ``Store.add_revoked``."""
+    def copy(self, task_ids: Sequence[str]) -> None:
+        """Store revokes, now or as soon as the partition accepts them."""
         with self._lock:
-            self._pending.append((task_ids, queues))
+            self._pending.append(task_ids)
             if len(self._pending) > 1:
                 return
         try:
@@ -152,8 +152,7 @@ class RevokeCopier:
     def _flush(self) -> None:
         """Store all pending revokes."""
         while True:
-            task_ids, queues = self._pending[0]
-            self._store.add_revoked(task_ids, *REVOKE_RETENTION, queues)
+            self._store.revoke(self._pending[0], *REVOKE_RETENTION)
             with self._lock:
                 self._pending.popleft()
                 if not self._pending:

@@ -7,7 +7,7 @@ import os
 import threading
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from contextvars import copy_context
 from functools import partial
@@ -67,6 +67,7 @@ class WorkerContext(SlotContext):
         target_slots: The number of slots that the worker starts with.
         pool: The name of the Celery pool, if any.
         task_names: The tasks that the worker knows.
+        private_tasks: Those whose arguments must not be kept.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class WorkerContext(SlotContext):
         target_slots: int = 1,
         pool: str | None = None,
         task_names: tuple[str, ...] = (),
+        private_tasks: Iterable[str] = (),
     ) -> None:
         """Create a worker id and the shared files, start the sidecar, and try to send a first heartbeat.
 
@@ -96,6 +98,8 @@ class WorkerContext(SlotContext):
             lost_job_grace=settings.lost_job_grace,
             heartbeat_interval=settings.heartbeat_interval,
             polling_interval=settings.polling_interval,
+            keep_succeeded=settings.keep_succeeded,
+            private_tasks=tuple(sorted(private_tasks)) if settings.keep_succeeded else (),
         )
         config = WorkerConfig(
             uuid.uuid4().hex[:12], info, task_names, max_slots, settings.placement

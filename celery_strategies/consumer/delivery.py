@@ -87,15 +87,11 @@ class Delivery:
             envelope["properties"]["delivery_tag"] = reservation.tag.encode()
             if "body" not in envelope:
                 raise KeyError("body")
-            has_headers = envelope.get("headers") not in (None, [])
-            if not has_headers:
+            if envelope.get("headers") in (None, []):
                 envelope["headers"] = {}
             self.message = Message(envelope, channel=self._channel)
         except Exception as error:  # Whatever the error, every other slot would raise it too.
             return Aborted(f"not a Kombu message: {error!r}", FailureCause.INVALID)
-        if not has_headers:  # Kombu's own recovery would delete such a message.
-            with self.slot.stores.acquire() as store:
-                store.replace_reserved_message(reservation.tag, reservation.queue, envelope)
         return postpone(SUSPECT_DELAY) if self._must_run_alone() else None
 
     def _must_run_alone(self) -> bool:
@@ -198,10 +194,10 @@ class Delivery:
                 store.requeue(tag, reason, self.context.settings.max_deliveries)
             case Scheduled(due_at, placement):
                 store.schedule(tag, due_at, placement)
-            case BackedOff(message, delay, target):
-                store.back_off(tag, message, delay, target, counted_as)
-            case Yielded(message):
-                store.yield_job(tag, message, counted_as)
+            case BackedOff(properties, delay, target, starts_over):
+                store.back_off(tag, properties, delay, target, counted_as, starts_over)
+            case Yielded(properties):
+                store.yield_job(tag, properties, counted_as)
             case Failed(error, with_arguments):
                 store.keep_failed(tag, error, counted_as, with_arguments=with_arguments)
             case Aborted(reason, cause, traceback):

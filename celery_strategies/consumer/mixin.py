@@ -210,7 +210,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         delivery = self._create_delivery(slot, reservation)
         try:
             if reservation.message is None or reservation.tag == previous_ack:
-                # The job has run. Redis has lost its ack in a failover, or a stock worker has restored the message.
+                # The job has run. Redis has lost its ack in a failover.
                 delivery.settle(Finished())
             elif refusal := self._open_delivery(delivery):
                 delivery.settle(refusal)
@@ -264,7 +264,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         except Exception:  # The claim expires, and a slot tries again.
             logger.exception(
                 "Cannot report the failed job %s of queue %s",
-                failure.entry_id,
+                failure.reference.decode(errors="replace"),
                 failure.queue,
             )
         else:

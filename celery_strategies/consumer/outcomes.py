@@ -60,16 +60,17 @@ def postpone(delay: float) -> Scheduled:
 class BackedOff(Outcome):
     """The job has raised ``Backoff``. The fields are the arguments of ``Store.back_off``."""
 
-    message: bytes
+    properties: str
     delay: float
     target: Sequence[LimitId] | str
+    starts_over: bool
 
 
 @dataclass
 class Yielded(Outcome):
-    """The job has stopped at a checkpoint, and resumes later from this message."""
+    """The job has stopped at a checkpoint, and resumes later from these properties of its record."""
 
-    message: bytes
+    properties: str
 
 
 @dataclass

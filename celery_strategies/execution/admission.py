@@ -18,13 +18,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from celery.worker import state
 
 from celery_strategies.broker.constants import AWAITED_HEADER, SEQUENCE_HEADER
-from celery_strategies.broker.models import (
-    GENERATION_HEADER,
-    FailureCause,
-    LimitId,
-    Placement,
-    TaskLimit,
-)
+from celery_strategies.broker.models import FailureCause, LimitId, Placement, TaskLimit
 from celery_strategies.consumer.outcomes import (
     Aborted,
     Discarded,
@@ -84,9 +78,7 @@ def discard_if_expired_or_revoked(delivery: TaskDelivery, call: Call) -> Outcome
     task_id, expires = call.fields.get("id"), call.fields.get("expires")
     has_expired = expires and not delivery.resumes and _parse_time(expires, "expires") < time.time()
     # This process may have missed the command, or have forgotten it while the job was waiting.
-    if delivery.reservation.has_revokes and delivery.slot.call_with_retry(
-        lambda store: store.is_revoked(str(task_id))
-    ):
+    if delivery.reservation.is_revoked:
         state.revoked.add(task_id)
     return Discarded() if has_expired or task_id in state.revoked else None
 
@@ -114,10 +106,10 @@ def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | N
         except LimitError as error:
             return Aborted(str(error), FailureCause.ERROR)
     limits = [*_get_pause(delivery, call), *delivery.limits]
-    trailer = delivery.unique_trailer
-    if trailer and trailer.mode == "debounce":
+    claim = delivery.unique_claim
+    if claim and claim.mode == "debounce":
         # A call during a run must not start before that run has ended.
-        limits.append(TaskLimit(f"debounce of {call.task_name}[{trailer.key}]", LimitRule(1)))
+        limits.append(TaskLimit(f"debounce of {call.task_name}[{claim.key}]", LimitRule(1)))
     # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
     is_needed = limits or delivery.reservation.throttled_by or delivery.resumes
     return _acquire(delivery, limits) if is_needed else None
@@ -125,20 +117,15 @@ def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | N
 
 def free_unique_key(delivery: TaskDelivery, call: Call) -> Outcome | None:
     """Free the key of a job that is unique until it starts, or debounced. A later call may make the latter wait."""
-    trailer, slot = delivery.unique_trailer, delivery.slot
-    if not trailer or trailer.mode == "end":
+    claim, slot = delivery.unique_claim, delivery.slot
+    if not claim or claim.mode == "end":
         return None
-    if not slot.call_with_retry(lambda store: store.start_unique(delivery.reservation.tag)):
+    verdict = slot.call_with_retry(lambda store: store.start_unique(delivery.reservation.tag))
+    if verdict is False:
         return Throttled()
-    if trailer.mode == "debounce":
-        headers = delivery.envelope["headers"]
-        if isinstance(generation := headers.get(GENERATION_HEADER), int):
-            later_id = slot.call_with_retry(
-                lambda store: store.start_generation(
-                    trailer.key, generation, str(headers.get("id"))
-                )
-            )
-            delivery.superseded_by = None if headers.get(AWAITED_HEADER) else later_id
+    if isinstance(verdict, str) and not delivery.envelope["headers"].get(AWAITED_HEADER):
+        delivery.superseded_by = verdict
+    if claim.mode == "debounce":
         # The message is that of the last call. Retries must go to where the job was published or moved to.
         delivery_info = delivery.envelope["properties"]["delivery_info"]
         delivery_info.update(exchange="", routing_key=delivery.reservation.queue)
@@ -147,8 +134,8 @@ def free_unique_key(delivery: TaskDelivery, call: Call) -> Outcome | None:
 
 def await_own_result(delivery: TaskDelivery, call: Call) -> None:
     """Let the result of a job that is unique until its end free its key, unless the id has an older result."""
-    trailer, task = delivery.unique_trailer, call.task
-    if not (trailer and trailer.mode == "end" and task and has_readable_results(task)):
+    claim, task = delivery.unique_claim, call.task
+    if not (claim and claim.mode == "end" and task and has_readable_results(task)):
         return
     try:
         is_reused = has_result(task, str(call.fields.get("id")))
@@ -173,7 +160,7 @@ def wait_for_other_worker(delivery: TaskDelivery, call: Call) -> Outcome | None:
         return None
     task_id, grace_ms = str(call.fields.get("id")), int(context.settings.unknown_task_grace * 1000)
     waited_ms = slot.call_with_retry(
-        lambda store: store.track_unknown_task(queue, task_id, call.task_name, grace_ms)
+        lambda store: store.track_unknown_task(delivery.reservation.tag, call.task_name, grace_ms)
     )
     if waited_ms is None:
         return None

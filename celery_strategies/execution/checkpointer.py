@@ -24,7 +24,7 @@ from kombu.serialization import dumps, loads
 from kombu.utils.encoding import ensure_bytes
 
 from celery_strategies.broker.connection import REDIS_ERRORS
-from celery_strategies.broker.models import Checkpoint, Competition, Verdict, with_checkpoint
+from celery_strategies.broker.models import Checkpoint, Competition, Verdict, encode_properties
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.delivery import Delivery
@@ -45,9 +45,6 @@ from celery_strategies.utils import is_number
 MAX_STATE_SIZE = 64 * 1024
 #: A job calls Redis once in this many seconds on average, and may use up one second's worth of calls at once.
 CALL_INTERVAL, BURST_SECONDS = 0.1, 1
-#: A save rewrites the job's message. A job with a large one therefore calls less often, to stay below this many bytes a
-#: second.
-MAX_WRITE_RATE = 2_000_000
 #: Seconds without a call after one has failed.
 ERROR_DELAY = 1
 
@@ -256,8 +253,6 @@ class JobCheckpointer(Checkpointer):
         #: The state and the progress that Redis has. None while the message says that the job waits after a yield.
         self._saved = None if self._initial.has_yielded else (self._state, self.progress)
         self._numbers = count(1)
-        size = len(delivery.reservation.message or b"")
-        self._interval = max(CALL_INTERVAL, size / MAX_WRITE_RATE)
         #: By whether a checkpoint could yield. Frequent progress reports must not use up the calls of those that can.
         self._next_call_at = dict.fromkeys((False, True), -math.inf)
         #: Held while the job's values change, and during a call to Redis.
@@ -324,7 +319,7 @@ class JobCheckpointer(Checkpointer):
             self._has_seen_stop = True
         elif now < due_at:
             return False
-        self._next_call_at[can_resume] = max(due_at, now - BURST_SECONDS) + self._interval
+        self._next_call_at[can_resume] = max(due_at, now - BURST_SECONDS) + CALL_INTERVAL
         return True
 
     def _call_redis(self, can_resume: bool) -> None:
@@ -349,12 +344,12 @@ class JobCheckpointer(Checkpointer):
             self._call_lock.release()
 
     def _write(self, store: Store, competition: Competition | None) -> tuple[Verdict, str | None]:
-        """Run the script, with the message if that has changed."""
+        """Run the script, with the checkpoint if that has changed."""
         number, latest = next(self._numbers), (self._state, self.progress)
-        message = None if latest == self._saved else self.build_message()
+        properties = None if latest == self._saved else self.build_properties()
         has_state = bool(self._state.data if self._state else self._initial.state)
         tag = self._delivery.reservation.tag
-        reply = store.checkpoint(tag, number, self._task_id, message, competition, has_state)
+        reply = store.checkpoint(tag, number, self._task_id, properties, competition, has_state)
         self._saved = latest
         return reply
 
@@ -406,11 +401,11 @@ class JobCheckpointer(Checkpointer):
             data = ensure_bytes(signed)
         return Checkpoint(b64encode(data).decode(), content_type, encoding, self.progress)
 
-    def build_message(self, run_time: float | None = None, **properties: object) -> bytes:
-        """Return the job's message with the latest checkpoint. *run_time* marks the job as one that has yielded."""
+    def build_properties(self, run_time: float | None = None, **changes: object) -> str:
+        """Return the latest checkpoint for the job's record. *run_time* marks the job as one that has yielded."""
         latest = self.get_latest()._replace(run_time=run_time)
         latest = latest._replace(has_soft_timed_out=self._delivery.has_soft_timed_out)
-        return with_checkpoint(self._delivery.reservation.message or b"", latest, **properties)
+        return encode_properties(self._delivery.envelope, latest, **changes)
 
     def note_start(self) -> None:
         """Record that a job which has yielded runs again. If it fails now, its next run is a new attempt."""

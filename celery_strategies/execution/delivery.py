@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import sys
@@ -31,8 +30,9 @@ from celery_strategies.broker.models import (
     LimitId,
     RequeueReason,
     TaskLimit,
-    UniqueTrailer,
+    UniqueClaim,
     Verdict,
+    encode_properties,
     is_broadcast_queue,
 )
 from celery_strategies.broker.pool import StorePool
@@ -106,7 +106,7 @@ class TaskDelivery(Delivery):
     #: The limits that the task declares for this job. Set by admission.
     limits: Sequence[TaskLimit] = ()
     #: None unless the job is unique or debounced.
-    unique_trailer: UniqueTrailer | None = None
+    unique_claim: UniqueClaim | None = None
     #: If the job is debounced, the task id of any later job of its key that has started. Set by admission.
     superseded_by: str | None = None
     #: Whether the tracer has called the task's function, and whether that call is still without an outcome.
@@ -137,7 +137,7 @@ class TaskDelivery(Delivery):
         """Also note whether the job is unique, and whether it resumes after a yield."""
         if outcome := super().open():
             return outcome
-        self.unique_trailer = UniqueTrailer.from_envelope(self.envelope)
+        self.unique_claim = UniqueClaim.from_envelope(self.envelope)
         if CHECKPOINT_PROPERTY in self.envelope["properties"]:
             saved = Checkpoint.from_envelope(self.envelope) or Checkpoint()
             self.resumes, self.earlier_run_time = saved.has_yielded, saved.run_time or 0
@@ -372,7 +372,7 @@ class TaskDelivery(Delivery):
             logger.info("Task %s[%s] yields at a checkpoint", request.type, request.id)
             due_at = {DUE_AT_PROPERTY: round(time.time(), 3)}
             self.slot.state.stats_entry = encode_yield_entry(request.type)
-            self.settle(Yielded(checkpointer.build_message(self.run_time, **due_at)))
+            self.settle(Yielded(checkpointer.build_properties(self.run_time, **due_at)))
             self.slot.waiting_queue = checkpointer.waiting_queue
 
     def _report_cancellation(self) -> None:
@@ -438,14 +438,16 @@ class TaskDelivery(Delivery):
                     task.name,
                     backoff.limit,
                 )
-        message = (
-            self.checkpointer.build_message() if self.checkpointer else self.reservation.message
-        )
-        envelope = json.loads(message or b"")  # Typed values stay as they are.
-        envelope["properties"].setdefault(BACKOFF_SINCE_PROPERTY, time.time())
-        envelope["properties"][DUE_AT_PROPERTY] = round(time.time() + backoff.delay, 3)
+        envelope, now = self.envelope, time.time()
+        latest = self.checkpointer.get_latest() if self.checkpointer else None
+        times = {
+            BACKOFF_SINCE_PROPERTY: envelope["properties"].get(BACKOFF_SINCE_PROPERTY, now),
+            DUE_AT_PROPERTY: round(now + backoff.delay, 3),
+        }
         target = [LimitId.for_task(each.name) for each in own] or task.name
-        return BackedOff(json.dumps(envelope).encode(), backoff.delay, target)
+        starts_over = not (latest and latest.state) and not (self.request.expires or self.expires)
+        properties = encode_properties(envelope, latest, **times)
+        return BackedOff(properties, backoff.delay, target, starts_over)
 
     def _preserve_retry_order(self) -> None:
         """If the job is ordered, put any retry that it has published first, while the job still blocks the rest."""

@@ -137,17 +137,20 @@ def describe_retry(task: Task, error: BaseException) -> str:
     return name
 
 
+def get_private_tasks(app: Celery) -> set[str]:
+    """Return the tasks with ``keep_failed=False``, whose arguments must not stay in Redis after a job's end."""
+    return {
+        name for name, each in app.tasks.copy().items() if not getattr(each, "keep_failed", True)
+    }
+
+
 def should_keep_failed(task: Task, message: Message) -> bool:
     """Return whether a job is kept after it has run and failed.
 
     It is not if its task has ``keep_failed=False``, or if its verified *message* has a signature of such a task.
     A later step of a chain is one example: its arguments are in the message of each step before it.
     """
-    opted_out = {
-        name
-        for name, each in task.app.tasks.copy().items()
-        if not getattr(each, "keep_failed", True)
-    }
+    opted_out = get_private_tasks(task.app)
     if not opted_out or task.name in opted_out:
         return not opted_out
     return opted_out.isdisjoint(find_task_names(decode_again(message)))

@@ -87,7 +87,7 @@ def _has_same_arguments(
 def _is_revoked(delivery: TaskDelivery) -> bool:
     """Return whether Redis answers that a running job is revoked."""
     with suppress(*REDIS_ERRORS), delivery.blocking_stores.acquire() as store:
-        return store.is_revoked(str(delivery.request.id))
+        return store.is_revoked(str(delivery.request.id), delivery.reservation.reference)
     return False
 
 

@@ -250,7 +250,7 @@ class TaskRunner(Consumer):
         delivery, fields = get_task_delivery(message), get_task_fields(message)
         if self._required_header:
             self._check_producer(message.headers, fields)
-        gates = UNIQUE_JOB_GATES if delivery.unique_trailer else GATES
+        gates = UNIQUE_JOB_GATES if delivery.unique_claim else GATES
         outcome = admit(delivery, Call(task.name, fields, get_limits, task), gates)
         # Celery's strategy discards an expired or revoked job itself, and records why.
         if outcome and not isinstance(outcome, Discarded):

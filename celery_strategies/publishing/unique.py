@@ -26,9 +26,10 @@ from celery_strategies.broker.constants import (
     AWAITED_HEADER,
     DUE_AT_PROPERTY,
     SENT_AT_PROPERTY,
+    UNIQUE_FIELD,
     UNRESOLVED_HEADER,
 )
-from celery_strategies.broker.models import GENERATION_HEADER, UniqueMode, UniqueTrailer
+from celery_strategies.broker.models import UniqueClaim, UniqueMode
 from celery_strategies.broker.publish import (
     Batch,
     PublishResult,
@@ -59,8 +60,6 @@ if TYPE_CHECKING:
 UNIQUE_ATTRIBUTE = "strategies_unique"
 #: In seconds.
 MAX_WAIT = 365 * 86_400
-#: Where the task id is in the message of a call.
-ID_FIELDS = (("headers", "id"), ("headers", "root_id"), ("properties", "correlation_id"))
 
 #: While a batch is being collected, its messages. A unique call then joins it.
 current_batch: ContextVar[Batch | None] = ContextVar("current_batch", default=None)
@@ -318,19 +317,19 @@ class _Publisher:
         envelope = {**envelope, "headers": {**headers}, "properties": {**properties}}
         envelope["properties"].setdefault(SENT_AT_PROPERTY, round(now, 3))
         eta, expires = (_parse_time_ms(headers.get(name)) for name in ("eta", "expires"))
-        delay_ms, placeholder = max(0, (eta or 0) - 1000 * now), None
+        delay_ms, key = (
+            max(0, (eta or 0) - 1000 * now),
+            hashlib.sha256(identity.encode()).hexdigest()[:32],
+        )
+        envelope[UNIQUE_FIELD] = UniqueClaim(key, self._token, self._declaration.mode).encode()
         if self._is_debounced:
-            delay_ms, placeholder = self._declaration.wait_ms, f"id{self._token}"
+            delay_ms = self._declaration.wait_ms
             envelope["properties"][DUE_AT_PROPERTY] = round(now + delay_ms / 1000, 3)
-            for section, name in ID_FIELDS:
-                if str(envelope[section].get(name)) == task_id:
-                    envelope[section][name] = placeholder
         if self._declaration.mode == "debounce" and self._kind != "retry":
-            envelope["headers"][GENERATION_HEADER] = f"generation{self._token}"
             envelope["headers"][AWAITED_HEADER] = self._is_awaited
         return UniqueCall(
             message=dumps(envelope),
-            key=hashlib.sha256(identity.encode()).hexdigest()[:32],
+            key=key,
             token=self._token,
             mode=self._declaration.mode,
             kind=self._kind,
@@ -342,7 +341,6 @@ class _Publisher:
             delay_ms=delay_ms,
             expires_at=expires,
             max_wait_ms=self._declaration.max_wait_ms,
-            id_placeholder=placeholder,
         )
 
 
@@ -406,7 +404,7 @@ def _parse_time_ms(value: Any) -> float | None:
 def release_on_stock_worker(request: Request, **_: object) -> None:
     """Free the key of a job that a stock worker has received. This is a receiver of ``task_received``."""
     message: Any = request.message
-    trailer = UniqueTrailer.from_envelope(upstream.get_envelope(message))
+    claim = UniqueClaim.from_envelope(upstream.get_envelope(message))
     # Only Kombu's Redis channel has a pool. A slot frees the key itself.
-    if trailer is not None and hasattr(message.channel, "pool"):
-        release_unique(message.channel, trailer)
+    if claim is not None and hasattr(message.channel, "pool"):
+        release_unique(message.channel, claim)

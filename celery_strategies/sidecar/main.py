@@ -153,9 +153,9 @@ class Sidecar:
     def _classify(self) -> None:
         """Sort one batch of each backlog by tenant. A fetch classifies only a few messages, and busy slots none."""
         store, worker_id = self.context.store, self.context.worker_id
-        self._unclassified = [
-            each for each in self._unclassified if store.classify(worker_id, each)
-        ]
+        # A stopping worker leaves new jobs in Kombu's lists, for stock workers.
+        queues = () if self._worker.stopping else self._unclassified
+        self._unclassified = [each for each in queues if store.classify(worker_id, each)]
 
     def _maintain(self) -> Iterator[None]:
         """Call ``maintain_queues`` once for each of the worker's queues, yielding between the batches."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import signal
 import time
@@ -10,12 +11,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
-from celery_strategies.broker.constants import HEARTBEATS_PER_REFRESH
 from celery_strategies.broker.models import RecoveredJobs
 from celery_strategies.sidecar.context import SidecarContext
 
 logger = logging.getLogger(__name__)
 
+#: A worker's reservations are refreshed once in this many heartbeat intervals.
+HEARTBEATS_PER_REFRESH = 8
 #: One worker in the fleet checks the running jobs of all limits once in this many heartbeat intervals.
 HEARTBEATS_PER_PRUNE = 20
 #: Seconds between two runs of Kombu's recovery for stock workers.
@@ -29,15 +31,13 @@ class Recoverer:
 
     def __init__(self, context: SidecarContext) -> None:
         self._context = context
-        self._last_run = self._last_interval = 0.0
+        self._last_run = -math.inf
         self._last_prune = time.monotonic()
         self._next_stock_restore = time.monotonic() + STOCK_RESTORE_INTERVAL
 
     def is_due(self, now: float, heartbeat_interval: float) -> bool:
-        """Return whether the repairs must run now, so as not to be late at the next heartbeat."""
-        # The visibility timeouts were extended for the interval of the last run, which may have changed since.
-        period = HEARTBEATS_PER_REFRESH * min(heartbeat_interval, self._last_interval)
-        return now + heartbeat_interval >= self._last_run + period
+        """Return whether the repairs must run now."""
+        return now >= self._last_run + HEARTBEATS_PER_REFRESH * heartbeat_interval
 
     def run_periodic_repairs(self, now: float, heartbeat_interval: float) -> Iterator[None]:
         """Refresh this worker's reservations, and repair the running jobs of limits. Yields between batches.
@@ -47,7 +47,7 @@ class Recoverer:
         context = self._context
         for _ in context.store.refresh_reservations_in_batches(context.worker_id):
             yield
-        self._last_run, self._last_interval = now, heartbeat_interval
+        self._last_run = now
         prune_interval = HEARTBEATS_PER_PRUNE * heartbeat_interval
         if now >= self._last_prune + prune_interval:
             self._last_prune = now

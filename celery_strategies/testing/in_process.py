@@ -27,6 +27,7 @@ from celery_strategies.cluster.placement import place_worker
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution.delivery import TaskDelivery, TimeLimits
+from celery_strategies.execution.failures import get_private_tasks
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.runner import TaskConsumer, TaskRunner
 from celery_strategies.ipc.table import Phase
@@ -115,6 +116,7 @@ class InProcessWorker:
             target_slots=slots,
             pool=settings.pool,
             task_names=tuple(app.tasks),
+            private_tasks=get_private_tasks(app),
         )
         for fd in context.config.inherited_fds:
             cleanup.callback(os.close, fd)

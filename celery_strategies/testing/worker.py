@@ -34,7 +34,9 @@ from celery_strategies.testing.server import TemporaryRedis
 T = TypeVar("T")
 
 MAX_SLOTS = 100
-UNSTARTED_STATES = [each for each in JobState if each not in (JobState.RUNNING, JobState.FAILED)]
+UNSTARTED_STATES = [
+    each for each in JobState if each not in (JobState.RUNNING, JobState.FAILED, JobState.SUCCEEDED)
+]
 
 
 @contextmanager

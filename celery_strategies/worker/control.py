@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache, partial
@@ -137,7 +137,7 @@ class ControlHandlers:
         finally:  # A handler may raise after it has made its change.
             is_revoking.reset(token)
             if command == "hello":  # Brings the revokes of another worker.
-                self.propagate_changes(extend_revokes=False)
+                self.propagate_changes(renew_revokes=False)
             elif not _is_builtin_inspect_command(command):
                 self.propagate_changes()
             if _is_audited(command):
@@ -219,15 +219,15 @@ class ControlHandlers:
         # Redis has the revokes from before this worker started, or while it was disconnected.
         with suppress(ResponseError):  # Slots log why Redis refuses scripts.
             self._store.load_revoked()
-        self.propagate_changes(extend_revokes=False)
+        self.propagate_changes(renew_revokes=False)
 
-    def propagate_changes(self, *, extend_revokes: bool = True) -> None:
+    def propagate_changes(self, *, renew_revokes: bool = True) -> None:
         """Pass what has changed in the main process to the slots, and store revokes and rates in Redis.
 
         The state is compared, because an app's own commands and signal receivers may change any of it.
 
         Args:
-            extend_revokes: Keep new revokes until the scheduled jobs of this worker's queues are due.
+            renew_revokes: False if new revokes were only learned from Redis or from another worker.
         """
         commands: list[ControlCommand] = [
             SetEvents(self._sends_task_events()),
@@ -237,9 +237,7 @@ class ControlHandlers:
             if command not in self._sent_commands:
                 self.context.control_log.broadcast(command)
         self._sent_commands = commands
-        self._propagate_revoked(
-            [queue.name for queue in self.context.queues] if extend_revokes else ()
-        )
+        self._propagate_revoked(renew_revokes)
         self._propagate_task_limits()
 
     def _propagate_task_limits(self) -> None:
@@ -253,16 +251,13 @@ class ControlHandlers:
                 )
                 self._task_limits[name] = update
 
-    def _propagate_revoked(self, queues: Sequence[str]) -> None:
-        """Send newly revoked task ids to the slots. Store them until the scheduled jobs of *queues* are due.
-
-        Redis keeps them for ``REVOKE_RETENTION`` beyond that. If that fails, the next call sends the ids again.
-        """
+    def _propagate_revoked(self, renew: bool) -> None:
+        """Send newly revoked task ids to the slots, and store them. If that fails, the next call tries again."""
         revoked = set(state.revoked)
         if new := list(revoked - self._known_revoked):
             self.context.control_log.broadcast(RevokeTasks(new))
             try:
-                self._store.add_revoked(new, queues)
+                self._store.revoke(new, renew=renew)
             except ResponseError as error:
                 logger.warning(
                     "Cannot store %d revoked task ids: %s. Workers that start later may run these jobs",
@@ -270,8 +265,8 @@ class ControlHandlers:
                     error,
                 )
                 return
-            if queues:
-                self._store.copy_revoked(new, queues)
+            if renew:
+                self._store.copy_revoked(new)
         self._known_revoked = revoked
 
     def _sends_task_events(self) -> bool:

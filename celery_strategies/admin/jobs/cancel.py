@@ -1,10 +1,10 @@
-"""Cancel jobs: revoke their ids in Redis, so that none can start, and then remove those that wait."""
+"""Cancel jobs: revoke them in Redis, so that none can start, and then remove those that wait."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any
@@ -15,16 +15,15 @@ from celery.states import REVOKED
 from celery.utils.functional import chunks
 
 from celery_strategies.admin.connection import import_task_names
-from celery_strategies.admin.jobs.locate import locate_jobs
-from celery_strategies.admin.jobs.operation import Operation, ProgressCallback
-from celery_strategies.admin.jobs.search import DERIVED_ID_PREFIX, StoreSearch
+from celery_strategies.admin.jobs.operation import MAX_ATTEMPTS, Operation, ProgressCallback
+from celery_strategies.admin.jobs.search import StoreSearch
 from celery_strategies.admin.jobs.workflows import find_later_steps
 from celery_strategies.admin.models import CancelResult, Job, JobSelector
-from celery_strategies.admin.snapshot import JobState
-from celery_strategies.broker.operations import queries
-from celery_strategies.broker.operations.browse import ReservedMessage
-from celery_strategies.broker.operations.editing import remove_message
-from celery_strategies.broker.operations.workers import Worker
+from celery_strategies.admin.snapshot import FINISHED_STATES, JobState
+from celery_strategies.broker.connection import ResponseError, is_out_of_memory
+from celery_strategies.broker.constants import DERIVED_ID_PREFIX
+from celery_strategies.broker.operations.editing import Edit, apply_edits
+from celery_strategies.broker.operations.workers import Worker, get_workers
 from celery_strategies.cluster.control import REVOKE_RETENTION
 from celery_strategies.execution.failures import read_request
 
@@ -32,10 +31,8 @@ from celery_strategies.execution.failures import read_request
 UNINTERRUPTIBLE_POOLS = ("solo", "threads")
 #: Seconds for which to wait for terminated jobs to end, and between two looks at them.
 TERMINATION_TIMEOUT, POLL_INTERVAL = 5.0, 0.1
-#: The number of task ids in one remote control command.
+#: The number of task ids in one remote control command, and in one step of the work.
 BATCH_SIZE = 1000
-#: How often to look for a job that is neither running nor removed. It may be moving, or a worker has discarded it.
-MAX_SEARCHES = 4
 
 
 class Cancellation:
@@ -45,133 +42,170 @@ class Cancellation:
         self._operation, self._terminate = operation, terminate
         self._app, self._store, self._search = operation.app, operation.store, operation.search
         self._selector = self._search.selector
-        self._workers = {each.id: each for part in self._search.parts for each in part.workers}
-        self._skipped = Counter[str]()
+        self._workers: dict[str, Worker] = {}
+        self._task_ids: set[str] = set()
+        #: The ids of the jobs that are left alone, and of those that are revoked but cannot be removed.
+        self._not_tasks: set[str] = set()
         self._unreadable: set[str] = set()
+        #: The jobs that were running when they were last seen.
+        self._running: set[str] = set()
+        self._removed = 0
+        #: The requests of removed jobs whose callers are told once Redis has room, and whether each has a result.
+        self._untold: deque[tuple[Any, bool]] = deque()
 
     def run(self, dry_run: bool, on_progress: ProgressCallback | None) -> CancelResult:
         """Find the jobs, and cancel or only count them."""
-        jobs, self._on_progress = self._select(self._find()), on_progress
-        if not dry_run:
-            if any(str(job.task) not in self._app.tasks for job in jobs):
-                import_task_names(self._app)  # For their backends and signal receivers.
-            return self.apply(jobs)
-        running = [job for job in jobs if job.state is JobState.RUNNING]
-        obstacles = {job.id: self._get_obstacle(job) for job in running if self._terminate}
-        return self._get_result([job.id for job in jobs], running, obstacles)
-
-    def apply(self, jobs: Sequence[Job]) -> CancelResult:
-        """Cancel jobs that a search has found. They may have moved or started since."""
-        if self._selector.root_id:  # A job that runs to its end publishes the next steps.
-            later = list({each for job in jobs for each in find_later_steps(self._app, job)})
-            self._store_revokes(later, REVOKE_RETENTION[0])
-            # Only the first of them is ever published, and callers wait for the last.
-            for task_id in later:
-                self._app.backend.store_result(task_id, TaskRevokedError("cancelled"), REVOKED)
-        task_ids = [job.id for job in jobs]
-        self._store_revokes(task_ids)
-        self._operation.audit(changed=len(task_ids))
-        self._remove_waiting(jobs)
-        running = self._find_running(task_ids)
+        self._on_progress = on_progress
+        if dry_run:
+            running = [job for job in self._select(self._search) if job.state is JobState.RUNNING]
+            obstacles = {job.id: self._get_obstacle(job) for job in running if self._terminate}
+            return self._get_result(running, obstacles)
+        with self._operation.audited():
+            if self._selector.ids:
+                self.apply(self._search)
+            else:
+                self._operation.run_with_records(lambda: self.apply(self._iter_twice()))
+        warnings = self._operation.warnings
+        for request, _ in self._untold:
+            warnings["without a result, because Redis is still full"] += 1
+            self._announce(request)
+        running = self._find_running(self._running)
         # Not for our own running jobs: on the command, other workers would store REVOKED while they still run.
         self._broadcast(job.id for job in running if not job.worker)
-        dropped = self._extend_revokes(running)
-        self._skipped["Redis has too many revokes"] = len(dropped)
-        self._skipped["only revoked, because this app cannot read the body"] = len(self._unreadable)
-        task_ids = list(set(task_ids) - dropped - self._unreadable)
-        obstacles = self._terminate_jobs(running) if self._terminate else {}
-        return self._get_result(task_ids, running, obstacles)
+        return self._get_result(running, self._terminate_jobs(running) if self._terminate else {})
 
-    def _find(self) -> Iterable[Job]:
-        """Return the selected jobs, one for each id. A second search finds those that have moved during the first."""
+    def _iter_twice(self) -> Iterable[Job]:
+        """Yield the selected jobs, and then again those in the places to which workers may have moved one meanwhile."""
         search = self._search
-        if search.selector.ids:
-            return locate_jobs(self._app, self._store, search.selector, math.inf).values()
-        again = (part.scan_queued(part.queues) for part in search.parts)
-        jobs = {job.id: job for job in chain(search, *again)}
-        return (jobs | {job.id: job for job in search.iter_running()}).values()
+        yield from search
+        yield from search.iter_running()
+        for part in search.parts:
+            for queue in filter(part.has_consumers, search.queues):
+                last = part.get_last(queue, JobState.SCHEDULED)
+                scheduled = part.iter_set(queue, JobState.SCHEDULED, last)
+                yield from chain.from_iterable(chain(scheduled, part.iter_set_aside(queue)))
 
-    def _select(self, jobs: Iterable[Job]) -> list[Job]:
-        """Return the jobs that a revoke can stop, and count the others."""
-        selected = []
+    def apply(self, jobs: Iterable[Job]) -> None:
+        """Revoke jobs as a search finds them, and then remove those that wait. They may have moved or started since."""
+        task_ids, listed = list[str](), list[Job]()
+        for batch in chunks(iter(self._select(jobs)), BATCH_SIZE):
+            self._revoke(batch)
+            task_ids += [job.id for job in batch]
+            listed += [job for job in batch if not job.stored.record]
+        # A stock worker may take a job from Kombu's list first, and does not read the revokes in Redis.
+        self._broadcast(job.id for job in listed if job.stored.job_list)
+        self._remove_waiting(listed)
+        for left in chunks(iter(task_ids), BATCH_SIZE):
+            for _ in range(MAX_ATTEMPTS):
+                if not (left := self._remove_waiting(self._read_records(left))):
+                    break
+
+    def _select(self, jobs: Iterable[Job]) -> Iterable[Job]:
+        """Yield the jobs that a revoke can stop, one for each id, and note the others."""
         for job in jobs:
             # A Kombu program knows no revokes, and its messages look like those of task protocol 1.
             if job.task is None or job.id.startswith(DERIVED_ID_PREFIX):
-                self._skipped["no task in the headers"] += 1
-            else:
-                selected.append(job)
-        return selected
+                self._not_tasks.add(job.id)
+            elif job.id not in self._task_ids:
+                self._task_ids.add(job.id)
+                yield job
 
-    def _store_revokes(self, task_ids: Sequence[str], extra_seconds: int = 0) -> None:
-        """Store revokes in every partition, since a retry may go to another."""
-        retention, max_records = REVOKE_RETENTION
+    def _revoke(self, jobs: Sequence[Job]) -> None:
+        """Revoke jobs in every partition, since a retry may go to another."""
+        if any(str(job.task) not in self._app.tasks for job in jobs):
+            import_task_names(self._app)  # For their backends and signal receivers.
+        later = set()
+        if self._selector.root_id:  # A job that runs to its end publishes the next steps.
+            later = {each for job in jobs for each in find_later_steps(self._app, job)}
         for part in self._search.parts:
-            part.store.add_revoked(task_ids, retention + extra_seconds, max_records, part.queues)
+            part.store.revoke([*later, *(job.id for job in jobs)], *REVOKE_RETENTION)
+        self._operation.changed += len(jobs)
+        for (
+            task_id
+        ) in later:  # Only the first of them is ever published, and callers wait for the last.
+            self._app.backend.store_result(task_id, TaskRevokedError("cancelled"), REVOKED)
 
-    def _extend_revokes(self, running: Sequence[Job]) -> set[str]:
-        """Make the revokes of running jobs outlast those of removed ones. Return the ids that Redis has not kept."""
-        task_ids, parts = [job.id for job in running], self._search.parts
-        # A slot may have fetched a job only to schedule it.
-        delay = max((job.eta or 0 for job in running), default=0) - self._search.now
-        self._store_revokes(task_ids, REVOKE_RETENTION[0] + max(0, int(delay)))
-        kept = (queries.find_revoked(part.store, task_ids) for part in parts)
-        return set(task_ids) - set.intersection(*kept)
-
-    def _search_again(self, task_ids: Collection[str]) -> list[StoreSearch]:
-        """Return a new search for some jobs in each partition. Unlike a ``Search``, it scans no keys for queues."""
-        if not task_ids:
-            return []
-        selector = JobSelector(ids=task_ids)
+    def _search_again(
+        self, task_ids: Collection[str], states: Iterable[JobState]
+    ) -> list[StoreSearch]:
+        """Return a new search for some jobs in each partition."""
+        selector = JobSelector(ids=task_ids, states=list(states))
         if self._selector.tenant:
             selector = selector.replace(tenant=self._selector.tenant)
         return [
-            StoreSearch(self._app, part.store, selector, math.inf) for part in self._search.parts
+            StoreSearch(self._app, each.store, selector, math.inf) for each in self._search.parts
         ]
 
-    def _remove_waiting(self, jobs: Sequence[Job]) -> None:
-        """Remove those of some revoked jobs that wait, wherever they are by now."""
-        left, queues = {job.id for job in jobs}, {job.queue for job in jobs}
-        for _ in range(MAX_SEARCHES):
-            for part in self._search_again(left - {job.id for job in self._find_running(left)}):
-                waiting = list(part.scan_queued(queues))
-                self._broadcast(job.id for job in waiting)
-                left -= {job.id for job in waiting if self._remove(job)} | self._unreadable
-                if self._on_progress:
-                    self._on_progress(len(jobs) - len(left))
-                # An operator may have moved a job to any of these.
-                queues.update(part.options)
+    def _read_records(self, task_ids: Sequence[str]) -> list[Job]:
+        """Return the unfinished jobs with these ids that have a record."""
+        return [
+            job
+            for part in self._search_again(task_ids, set(JobState).difference(FINISHED_STATES))
+            for job in part.select_records(part.store.find_records(task_ids), with_places=False)
+        ]
+
+    def _remove_waiting(self, jobs: Sequence[Job]) -> list[str]:
+        """Remove those of some revoked jobs that wait. Return the ids of those that have moved since they were read."""
+        self._running.update(job.id for job in jobs if job.state is JobState.RUNNING)
+        waiting = (job for job in jobs if job.state is not JobState.RUNNING)
+        moved = [job.id for job in waiting if not self._remove(job)]
+        if self._on_progress and jobs:
+            self._on_progress(self._removed)
+        return moved
 
     def _remove(self, job: Job) -> bool:
-        """Remove a waiting job and tell its callers. Return False if it has moved, or its body cannot be verified."""
-        assert not isinstance(job.stored, ReservedMessage)
+        """Remove a waiting job and tell its callers, if its body is verified. Return False if it has moved."""
         if (verified := read_request(self._app, job.stored.raw)) is None:
             self._unreadable.add(job.id)  # A worker may be able to read it, and to tell its chord.
+            return True
+        # First, so that the job stays if the backend is down. But only removing jobs makes room in a full Redis.
+        has_result = not self._untold and self._store_result(verified[1])
+        [[is_removed]] = apply_edits(self._store.partitions.get(job.partition), [Edit(job.stored)])
+        if is_removed:
+            self._removed += 1
+            self._untold.append((verified[1], has_result))
+        while self._untold and self._store_result(*self._untold[0], is_removed=True):
+            self._announce(self._untold.popleft()[0])
+        return is_removed
+
+    def _store_result(
+        self, request: Any, has_result: bool = False, is_removed: bool = False
+    ) -> bool:
+        """Store that a job is revoked. If it is removed, also tell its workflow. Return False if Redis is full."""
+        backend: Any = (self._app.tasks.get(request.task) or self._app).backend
+        task_id, error = str(request.id), TaskRevokedError("cancelled")
+        try:
+            if not has_result:
+                backend.store_result(task_id, error, REVOKED, request=request)
+            if is_removed and (request.chord or request.chain):
+                # Unlike mark_as_revoked, this also ends the later steps of a chain, and a chord that waits for them.
+                options = {"request": request, "call_errbacks": False, "state": REVOKED}
+                backend.mark_as_failure(task_id, error, **options)
+        except ResponseError as refusal:
+            if not is_out_of_memory(refusal):
+                raise
             return False
-        request, error = verified[1], TaskRevokedError("cancelled")
+        return True
+
+    def _announce(self, request: Any) -> None:
+        """Send the signal and the event for a removed job."""
         task = self._app.tasks.get(request.task)
-        backend: Any = (task or self._app).backend
-        # First, so that the message stays if the backend is down. The rest is for whoever takes the message.
-        backend.store_result(job.id, error, REVOKED, request=request)
-        if not remove_message(self._store.partitions.get(job.partition), job.queue, job.stored):
-            return False
-        if request.chord or request.chain:
-            # Unlike mark_as_revoked, this also ends the later steps of a chain, and a chord that waits for them.
-            backend.mark_as_failure(
-                job.id, error, request=request, call_errbacks=False, state=REVOKED
-            )
         fields: dict[str, Any] = {"terminated": False, "signum": None, "expired": False}
         signals.task_revoked.send(sender=task, request=request, **fields)
         if task is None or task.send_events:
             # Monitors list each sender as a worker, so all processes use one name.
             with self._app.events.default_dispatcher("cancel@strategies") as dispatcher:
-                dispatcher.send("task-revoked", uuid=job.id, **fields)
-        return True
+                dispatcher.send("task-revoked", uuid=str(request.id), **fields)
 
     def _find_running(self, task_ids: Collection[str]) -> list[Job]:
         """Return those of some jobs that are running now."""
-        parts = self._search_again(task_ids)
-        self._workers.update((each.id, each) for part in parts for each in part.workers)
-        return list({job.id: job for part in parts for job in part.find_running()}.values())
+        jobs: dict[str, Job] = {}
+        for part in self._search_again(task_ids, [JobState.RUNNING]) if task_ids else ():
+            records = part.store.find_records(list(task_ids))
+            jobs |= {job.id: job for job in part.select_records(records, with_places=False)}
+            if missing := set(task_ids).difference(jobs):
+                jobs |= {job.id: job for job in part.find_without_record((), missing)}
+        return list(jobs.values())
 
     def _broadcast(self, task_ids: Iterable[str], *, terminate: bool = False) -> None:
         """Send Celery's ``revoke`` command. A stock worker does not read the revokes in Redis."""
@@ -219,20 +253,32 @@ class Cancellation:
 
     def _get_worker(self, job: Job) -> Worker | None:
         """Return the worker of a running job, unless that is a stock worker."""
-        assert isinstance(job.stored, ReservedMessage)
-        return self._workers.get(job.stored.tag.worker_id) if job.stored.tag else None
+        if job.stored.record is None:
+            return None
+        if (worker_id := job.stored.record.tag.worker_id) not in self._workers:
+            store = self._store.partitions.get(job.partition)
+            self._workers |= {each.id: each for each in get_workers(store, self._search.now)}
+        return self._workers.get(worker_id)
 
     def _get_result(
-        self, task_ids: Sequence[str], running: Sequence[Job], obstacles: Mapping[str, str | None]
+        self, running: Sequence[Job], obstacles: Mapping[str, str | None]
     ) -> CancelResult:
         """Count the outcomes. *obstacles* has None for a terminated job."""
         not_terminated = Counter(filter(None, obstacles.values()))
-        terminated = len(obstacles) - not_terminated.total()
-        self._skipped["age unknown"] = len(self._search.unknown_age)
+        terminated, task_ids = (
+            len(obstacles) - not_terminated.total(),
+            self._task_ids - self._unreadable,
+        )
+        skipped = {
+            "no task in the headers": self._not_tasks,
+            "only revoked, because this app cannot read the body": self._unreadable,
+            "age unknown": self._search.unknown_age,
+        }
         return CancelResult(
             changed=len(task_ids),
-            skipped=dict(+self._skipped),
-            unchanged_ids=sorted(set(self._selector.ids or ()) - set(task_ids)),
+            skipped={reason: len(jobs) for reason, jobs in skipped.items() if jobs},
+            unchanged_ids=sorted(set(self._selector.ids or ()) - task_ids),
+            warnings=dict(self._operation.warnings),
             running=len(running) - terminated,
             terminated=terminated,
             not_terminated=dict(not_terminated),

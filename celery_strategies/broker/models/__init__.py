@@ -6,7 +6,7 @@ from celery_strategies.broker.models.checkpoints import (
     Checkpoint,
     Competition,
     Verdict,
-    with_checkpoint,
+    encode_properties,
 )
 from celery_strategies.broker.models.failures import (
     Disposal,
@@ -27,12 +27,10 @@ from celery_strategies.broker.models.ids import (
 )
 from celery_strategies.broker.models.messages import (
     BACKOFF_SINCE_PROPERTY,
-    GENERATION_HEADER,
     Envelope,
+    UniqueClaim,
     UniqueMode,
-    UniqueTrailer,
     decode_envelope,
-    parse_scheduled_entry,
     with_sequence_header,
 )
 from celery_strategies.broker.models.queues import (
@@ -43,6 +41,7 @@ from celery_strategies.broker.models.queues import (
     TaskLimit,
     serialize_rule,
 )
+from celery_strategies.broker.models.records import JobRecord, RecordState
 from celery_strategies.broker.models.reservations import (
     JobStage,
     Placement,

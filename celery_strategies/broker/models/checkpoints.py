@@ -1,7 +1,7 @@
-"""A job's checkpoint, as it is stored in the job's message.
+"""A job's checkpoint.
 
-The checkpoint is a property of the message, so it goes wherever the job goes: back to its queue, to the failed jobs,
-or to another queue. It also ends with the job, and no script has to delete it.
+Redis keeps it in the job's record, and a worker sees it as a property of the message. It is written into the message
+only when that is published again: as a retry, or back to Kombu's list. So it goes wherever the job goes.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
+from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, DUE_AT_PROPERTY
 from celery_strategies.broker.models.ids import QueueSpec
-from celery_strategies.broker.models.messages import Envelope
+from celery_strategies.broker.models.messages import BACKOFF_SINCE_PROPERTY, Envelope
 from celery_strategies.utils import is_number
 
 
@@ -76,11 +76,10 @@ class Competition(NamedTuple):
     across_queues: bool = False
 
 
-def with_checkpoint(message: bytes, checkpoint: Checkpoint | None, **properties: object) -> bytes:
-    """Return a stored message with another checkpoint, or with none. *properties* are set too."""
-    envelope = json.loads(message)  # Typed values stay as they are.
-    envelope["properties"].pop(CHECKPOINT_PROPERTY, None)
-    # First, because the end of a message must have its delivery tag: see FINGERPRINT_BYTES.
-    first = {CHECKPOINT_PROPERTY: checkpoint._asdict()} if checkpoint else {}
-    envelope["properties"] = {**first, **envelope["properties"], **properties}
-    return json.dumps(envelope).encode()
+def encode_properties(envelope: Envelope, checkpoint: Checkpoint | None, **changes: object) -> str:
+    """Return the ``properties`` for a job's record: those that its envelope has, with a checkpoint and *changes*."""
+    names = (CHECKPOINT_PROPERTY, DUE_AT_PROPERTY, BACKOFF_SINCE_PROPERTY)
+    current = {name: value for name, value in envelope["properties"].items() if name in names}
+    if checkpoint:
+        current[CHECKPOINT_PROPERTY] = checkpoint._asdict()
+    return json.dumps(current | changes, default=str)

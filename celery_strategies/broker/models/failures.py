@@ -6,6 +6,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from celery_strategies.broker.constants import RETENTION_MAX_AGE, RETENTION_MAX_JOBS
+from celery_strategies.broker.models.ids import DeliveryTag
 
 
 class FailureCause(Enum):
@@ -35,7 +36,9 @@ class Failure(NamedTuple):
     """A failed job that a slot has claimed, to take Celery's failure path for it."""
 
     queue: str
-    entry_id: str
+    #: With the delivery tag, the reference identifies this failure of the job.
+    reference: bytes
+    tag: DeliveryTag
     message: bytes
     reason: str
     cause: FailureCause

@@ -43,7 +43,7 @@ class DeliveryTag(NamedTuple):
     fetched_at_us: int
 
     def encode(self) -> str:
-        """Return the tag as stored in Kombu's ``unacked`` hash."""
+        """Return the tag as stored in Redis."""
         return f"{self.worker_id}:{self.slot}:{self.fetched_at_us}"
 
     @classmethod
@@ -51,7 +51,7 @@ class DeliveryTag(NamedTuple):
         """Parse the result of :meth:`encode`.
 
         Raises:
-            ValueError: The tag has another format, as those of stock workers do.
+            ValueError: The tag has another format.
         """
         worker_id, slot, fetched_at_us = text.rsplit(":", 2)
         return cls(worker_id, int(slot), int(fetched_at_us))

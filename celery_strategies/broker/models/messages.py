@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias, cast
 
 from kombu.utils import json as kombu_json
 
-from celery_strategies.broker.constants import SEQUENCE_HEADER, TRAILER_BYTE, TRAILER_FIELD
+from celery_strategies.broker.constants import SEQUENCE_HEADER, UNIQUE_FIELD
 
 #: A decoded Kombu message: ``body``, ``headers``, ``properties``, ``content-type``, ``content-encoding``.
 Envelope: TypeAlias = dict[str, Any]
@@ -37,8 +37,8 @@ def decode_envelope(raw: bytes) -> Any:
 UniqueMode: TypeAlias = Literal["start", "end", "debounce"]
 
 
-class UniqueTrailer(NamedTuple):
-    """The last field of a unique or debounced job's envelope. See ``lua/unique/_unique.lua``."""
+class UniqueClaim(NamedTuple):
+    """The claim of a message to a unique key. See ``lua/unique/_unique.lua``."""
 
     #: A hexadecimal digest.
     key: str
@@ -47,25 +47,18 @@ class UniqueTrailer(NamedTuple):
     mode: UniqueMode
 
     def encode(self) -> str:
-        """Return the trailer as it is in the envelope."""
+        """Return the claim as it is in the envelope."""
         return " ".join(self)
 
-    @staticmethod
-    def may_be_in(raw: bytes) -> bool:
-        """Return whether a serialized message ends like one with a trailer. Any other ends with two braces."""
-        return len(raw) > 1 and raw[-2] == TRAILER_BYTE
-
     @classmethod
-    def from_envelope(cls, envelope: Envelope) -> UniqueTrailer | None:
-        """Return the trailer of a message, if it has a valid one."""
-        if (text := envelope.get(TRAILER_FIELD)) is None:
+    def from_envelope(cls, envelope: Envelope) -> UniqueClaim | None:
+        """Return the claim of a message, if it has a valid one."""
+        if (text := envelope.get(UNIQUE_FIELD)) is None:
             return None
         match = isinstance(text, str) and re.fullmatch(r"(\w+) (\w+) (start|end|debounce)", text)
         return cls(match[1], match[2], cast("UniqueMode", match[3])) if match else None
 
 
-#: The header that numbers the jobs of a debounce key in the order of their calls. A retry inherits it.
-GENERATION_HEADER = "x-strategies-generation"
 #: The message property with the Unix time at which a job first raised ``Backoff``.
 BACKOFF_SINCE_PROPERTY = "backoff_since"
 
@@ -79,9 +72,3 @@ def with_sequence_header(
     """
     others = {name: value for name, value in (headers or {}).items() if name != SEQUENCE_HEADER}
     return {**others, SEQUENCE_HEADER: sequence_id} if sequence_id else others
-
-
-def parse_scheduled_entry(entry: bytes) -> tuple[int, bytes]:
-    """Return the priority and the message in a member of a queue's ``scheduled`` set, as ``_scheduled.lua`` does."""
-    match = re.match(rb"\S+ (\d) ", entry)
-    return (int(match[1]), entry[match.end() :]) if match else (0, entry)

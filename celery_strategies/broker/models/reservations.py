@@ -15,7 +15,7 @@ class Reservation(NamedTuple):
 
     tag: DeliveryTag
     queue: str
-    #: The message as published; None if the job was acked early, or if a stock worker has restored it.
+    #: The message with the changes of its record. None if the job was acked early, and so has run.
     message: bytes | None
     #: Set if the queue has a single active consumer.
     fencing_token: int | None
@@ -27,8 +27,9 @@ class Reservation(NamedTuple):
     paused_tasks: Sequence[bytes] = ()
     #: The tenant or group, if the queue classifies its jobs and the job has one.
     tenant: str | None = None
-    #: Whether Redis has any revoked task id.
-    has_revokes: bool = False
+    #: The reference to the job's record.
+    reference: bytes = b""
+    is_revoked: bool = False
 
 
 class ReservationRecord(NamedTuple):
@@ -40,6 +41,8 @@ class ReservationRecord(NamedTuple):
     #: The limits that count the job as running.
     limits: tuple[LimitId, ...]
     priority: int
+    #: The reference to the job's record.
+    reference: str
 
     @classmethod
     def parse(cls, text: str | bytes) -> ReservationRecord:
@@ -52,6 +55,7 @@ class ReservationRecord(NamedTuple):
             SubqueueId.parse(record.get("subqueue", "")).tenant,
             tuple(map(LimitId.parse, record.get("limits", ()))),
             int(record["priority"]),
+            record["job"],
         )
 
 

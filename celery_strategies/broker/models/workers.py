@@ -44,6 +44,9 @@ class WorkerInfo:
     stuck: bool = False
     #: Whether a job's priority counts before the strategy.
     priority_across_queues: bool = False
+    #: How many succeeded jobs each of the worker's queues keeps, and the tasks whose arguments are left out of those.
+    keep_succeeded: int = 0
+    private_tasks: tuple[str, ...] = ()
 
     def encode(self) -> str:
         """Return the description as JSON."""
@@ -53,7 +56,8 @@ class WorkerInfo:
     def parse(cls, text: str | bytes) -> WorkerInfo:
         """Parse the result of :meth:`encode`."""
         info = parse_known_fields(cls, text)
-        info["queues"] = tuple(info.get("queues", ()))
+        for name in ("queues", "private_tasks"):
+            info[name] = tuple(info.get(name, ()))
         return cls(**info)
 
 
@@ -104,7 +108,7 @@ class Marker(Enum):
 class PendingWork(NamedTuple):
     """Whether any of a worker's queues has work that may have no marker."""
 
-    #: Jobs that wait for their ETA, or for a rate or a pause.
+    #: Jobs that wait for their ETA, for a rate or a pause, or in the outbox.
     has_timers: bool
     #: Failed jobs that have not taken Celery's failure path.
     has_unreported_failures: bool

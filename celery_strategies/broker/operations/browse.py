@@ -1,75 +1,69 @@
-"""Read stored messages without consuming them, in batches that are bounded in number and in bytes."""
+"""Read stored jobs without consuming them, in batches that are bounded in number and in bytes."""
 
 from __future__ import annotations
 
 import hashlib
+import heapq
 import json
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple, TypeAlias
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import NamedTuple
 
 from celery_strategies.broker.batching import execute_batched
-from celery_strategies.broker.constants import FINGERPRINT_BYTES, SCAN_BATCH_SIZE
+from celery_strategies.broker.constants import DERIVED_ID_PREFIX, ID_SEPARATOR
 from celery_strategies.broker.models import (
-    DeliveryTag,
     Envelope,
-    FailureCause,
+    JobRecord,
+    RecordState,
+    UniqueClaim,
     decode_envelope,
-    parse_scheduled_entry,
 )
-from celery_strategies.broker.operations.queries import JobList
+from celery_strategies.broker.models.records import parse_member
+from celery_strategies.broker.operations.queries import JobList, get_tenant_range
 from celery_strategies.broker.store import Store
+from celery_strategies.broker.store.base import PAGE_SIZE
 
-#: The most bytes of one read.
-MAX_BATCH_BYTES = 500_000
+#: The most bytes and the most messages of one read from Kombu's keys.
+MAX_BATCH_BYTES, MAX_BATCH_SIZE = 500_000, 500
 
 
-class QueuedMessage(NamedTuple):
-    """A message in a list."""
+class StoredJob(NamedTuple):
+    """A job and its place. One that has neither a record nor a list is reserved by a stock worker."""
 
+    #: The message, with the changes of the record.
     raw: bytes
-    job_list: JobList
-    #: The number of messages before this one in the list.
-    jobs_ahead: int
+    #: None if an exchange has routed the job to a stock worker, which records only the routing key.
+    queue: str | None
+    record: JobRecord | None = None
+    #: Set for a queued job, as is the number of jobs before it in that list.
+    job_list: JobList | None = None
+    jobs_ahead: int = 0
 
+    @classmethod
+    def from_record(
+        cls, record: JobRecord, job_list: JobList | None = None, jobs_ahead: int = 0
+    ) -> StoredJob:
+        """Return the job that a record describes."""
+        return cls(record.render(), record.fields["queue"], record, job_list, jobs_ahead)
 
-class ScheduledMessage(NamedTuple):
-    """A member of a queue's ``scheduled`` set."""
+    @property
+    def fingerprint(self) -> str:
+        """A digest of the message as it was published, which has a unique delivery tag."""
+        message = self.record.message if self.record else self.raw
+        return hashlib.sha1(message, usedforsecurity=False).hexdigest()
 
-    raw: bytes
-    priority: int
-    due_at: float
-    member: bytes
+    def get_claim(self) -> UniqueClaim | None:
+        """Return the job's claim to a unique key, if it has one."""
+        return UniqueClaim.from_envelope(
+            self.record.fields if self.record else parse_envelope(self.raw)
+        )
 
-
-class ReservedMessage(NamedTuple):
-    """An entry of Kombu's ``unacked`` hash."""
-
-    raw: bytes
-    queue: str
-    #: None if a stock worker holds the message.
-    tag: DeliveryTag | None
-    #: False if ``queue`` is only a routing key, which a stock worker records for a message that an exchange has routed.
-    has_queue: bool = True
-
-
-class FailedMessage(NamedTuple):
-    """An entry of a queue's stream of failed jobs."""
-
-    raw: bytes
-    priority: int
-    entry_id: str
-    cause: FailureCause
-    #: The name of the exception's class. Empty unless the task has raised one.
-    error: str
-    reason: str
-    traceback: str
-    worker: str
-    started: bool
-    #: Whether the message has lost its arguments, because of ``keep_failed=False``.
-    is_redacted: bool = False
-
-
-Message: TypeAlias = QueuedMessage | ScheduledMessage | ReservedMessage | FailedMessage
+    def get_id(self, task_id: str | None) -> str:
+        """Return the job's id, given that in its message, as ``read_id`` in ``lua/core/_messages.lua`` does."""
+        if self.record:
+            return self.record.id
+        return task_id or DERIVED_ID_PREFIX + self.fingerprint[:12]
 
 
 def parse_envelope(raw: bytes) -> Envelope:
@@ -81,52 +75,62 @@ def parse_envelope(raw: bytes) -> Envelope:
     return envelope if isinstance(envelope, dict) else {}
 
 
-def get_fingerprint(raw: bytes) -> str:
-    """Return a digest that identifies a message. The end of a message has its unique delivery tag."""
-    return hashlib.sha1(raw[-FINGERPRINT_BYTES:], usedforsecurity=False).hexdigest()
-
-
 class MessageReader:
-    """Iterate over stored messages while workers and producers change them.
+    """Iterate over stored jobs while workers and producers change them. A job that stays in its place is not missed."""
 
-    The size of a batch follows that of the messages read last. A message that stays in its place is read at least
-    once, and more often only if another operator removes messages at the same time.
-
-    Redis leaves out the failed messages, and in a scan the scheduled ones, that lack the plain text *fragment*.
-    """
-
-    def __init__(self, store: Store, fragment: bytes = b"") -> None:
-        self.store, self._fragment = store, fragment
-        self._execute = store.connection.execute
-        self._batch_size = min(8, SCAN_BATCH_SIZE)
+    def __init__(self, store: Store) -> None:
+        self.store, self._execute = store, store.connection.execute
+        #: For Kombu's keys. It follows the size of the messages that were read last.
+        self._batch_size = 8
 
     def _adapt(self, messages: Sequence[bytes]) -> None:
         """Choose the size of the next batch."""
         if messages:
             fitting = MAX_BATCH_BYTES // max(1, *map(len, messages))
-            self._batch_size = max(2, min(fitting, 2 * self._batch_size, SCAN_BATCH_SIZE))
+            self._batch_size = max(2, min(fitting, 2 * self._batch_size, MAX_BATCH_SIZE))
 
-    def read_front(self, job_list: JobList, offset: int = 0) -> list[bytes]:
-        """Return a batch of a list's messages in fetch order, skipping the first *offset*."""
-        batch = self._execute("LRANGE", job_list.key, -offset - self._batch_size, -offset - 1)
-        self._adapt(batch)
-        return list(reversed(batch))
+    def peek(self, lists: Sequence[JobList]) -> Iterator[tuple[JobList, StoredJob]]:
+        """Yield the next job of each list that is not empty."""
+        parts = [each for each in lists if each.is_subqueue]
+        commands = [("ZRANGEBYSCORE", each.key, *each.scores, "LIMIT", 0, 1) for each in parts]
+        replies = zip(execute_batched(self.store, commands), parts, strict=True)
+        by_reference = {reply[0]: each for reply, each in replies if reply}
+        for record in self.store.read_records(list(by_reference)):
+            yield by_reference[record.reference], StoredJob.from_record(record)
+        for each in lists:
+            if not each.is_subqueue and (raw := self._execute("LINDEX", each.key, -1)):
+                yield each, StoredJob(raw, None)
 
-    def peek(self, lists: Sequence[JobList]) -> Iterator[tuple[JobList, bytes]]:
-        """Yield the next message of each list that is not empty."""
-        start = 0
-        while part := lists[start : start + self._batch_size]:
-            replies = execute_batched(self.store, [("LINDEX", each.key, -1) for each in part])
-            self._adapt(list(filter(None, replies)))
-            start += len(part)
-            yield from ((each, raw) for each, raw in zip(part, replies, strict=True) if raw)
+    def iter_list(self, queue: str, job_list: JobList) -> Iterator[list[StoredJob]]:
+        """Yield batches of a list's jobs in fetch order. The caller may remove those of a subqueue meanwhile."""
+        iterate = self._iter_subqueue if job_list.is_subqueue else self._iter_kombu_list
+        return iterate(queue, job_list)
 
-    def iter_list(self, job_list: JobList) -> Iterator[list[QueuedMessage]]:
-        """Yield batches of a list's messages in fetch order, up to as many as the list had when it was measured."""
+    def _iter_subqueue(self, _: str, job_list: JobList) -> Iterator[list[StoredJob]]:
+        """Yield the jobs in one part of a subqueue, but none that joins it after the first read."""
+        key, (start, end), count = job_list.key, job_list.scores, 0
+        options = ("WITHSCORES", "LIMIT", 0)
+        if not (last := self._execute("ZREVRANGEBYSCORE", key, end, start, *options, 1)):
+            return
+        while flat := self._execute("ZRANGEBYSCORE", key, start, last[1], *options, PAGE_SIZE):
+            positions = {reference: i for i, reference in enumerate(flat[::2], count)}
+            yield [
+                StoredJob.from_record(each, job_list, positions[each.reference])
+                for each in self.store.read_records(flat[::2])
+                if each.state is RecordState.QUEUED and each.subqueue == job_list.subqueue
+            ]
+            if flat[-1] == last[1]:
+                return
+            start, count = f"({flat[-1].decode()}", count + len(positions)
+
+    def _iter_kombu_list(self, queue: str, job_list: JobList) -> Iterator[list[StoredJob]]:
+        """Yield the messages of one of Kombu's lists, up to as many as the list had when it was measured."""
         # Fetches shift all positions, so each read begins with the message at which the previous one has ended.
         offset, overlap, last, remaining = 0, 0, b"", job_list.length
         while remaining > 0:
-            size, batch = self._batch_size, self.read_front(job_list, offset)
+            size = self._batch_size
+            batch = self._execute("LRANGE", job_list.key, -offset - size, -offset - 1)[::-1]
+            self._adapt(batch)
             if last and last in batch:
                 # Equal messages are possible, so prefer the position where the message was.
                 is_unmoved = batch[overlap : overlap + 1] == [last]
@@ -138,7 +142,7 @@ class MessageReader:
                 start = 0
             if new := batch[start : start + remaining]:
                 positions = enumerate(new, offset + start)
-                yield [QueuedMessage(raw, job_list, position) for position, raw in positions]
+                yield [StoredJob(raw, queue, None, job_list, ahead) for ahead, raw in positions]
             if len(batch) < size:
                 return
             offset, last, remaining = offset + len(batch) - 1, batch[-1], remaining - len(new)
@@ -146,142 +150,54 @@ class MessageReader:
             overlap = min(offset, self._batch_size // 10)
             offset -= overlap
 
-    def scan_list(self, job_list: JobList) -> Iterator[list[QueuedMessage]]:
-        """Yield batches of a list's messages from its back to its front, possibly with repetitions.
+    def get_last_member(self, queue: str, state: RecordState) -> bytes:
+        """Return the last member of a queue's scheduled, failed or succeeded set. Empty if there is none."""
+        return b"".join(self._execute("ZRANGE", self.store.keys.job_set(queue, state), -1, -1))
 
-        Unlike :meth:`iter_list`, this misses no message that stays, however many others join the front. Counted from
-        the back, a position changes only when a message is published, and then moves toward those not yet read.
-        """
-        start = 0
-        while True:
-            size = self._batch_size
-            length, batch = execute_batched(
-                self.store,
-                [("LLEN", job_list.key), ("LRANGE", job_list.key, start, start + size - 1)],
-            )
-            self._adapt(batch)
-            yield [
-                QueuedMessage(raw, job_list, max(0, length - 1 - index))
-                for index, raw in enumerate(batch, start)
-            ]
-            if len(batch) < size:
-                return
-            start += size
-
-    def scan_scheduled(self, queue: str) -> Iterator[list[ScheduledMessage]]:
-        """Yield batches of a queue's scheduled messages in any order, missing none that stays."""
-        key, cursor = self.store.keys.scheduled(queue), b"0"
-        match = (b"MATCH", b"*%s*" % self._fragment)
-        while True:
-            cursor, flat = self._execute("ZSCAN", key, cursor, *match, "COUNT", self._batch_size)
-            self._adapt(flat[::2] or [b""])
-            yield [_parse_scheduled(*pair) for pair in _pairs(flat)]
-            if cursor == b"0":
-                return
-
-    def iter_scheduled(self, queue: str) -> Iterator[list[ScheduledMessage]]:
-        """Yield batches of a queue's scheduled messages, earliest first. The caller may remove them meanwhile."""
-        key, last = self.store.keys.scheduled(queue), b""
-        while True:
-            rank = self._execute("ZRANK", key, last) if last else None
-            start = 0 if rank is None else rank + 1
-            flat = self._execute("ZRANGE", key, start, start + self._batch_size - 1, "WITHSCORES")
-            if not (members := flat[::2]):
-                return
-            self._adapt(members)
-            yield [_parse_scheduled(*pair) for pair in _pairs(flat)]
-            for candidates in (members[-1:], members):
-                scores = self._execute("ZMSCORE", key, *candidates)
-                if kept := [each for each, score in zip(candidates, scores, strict=True) if score]:
-                    last = kept[-1]
-                    break
-
-    def get_last_failure_id(self, queue: str) -> str | None:
-        """Return the entry id of a queue's latest failed job, or None if it has none."""
-        entries = self._execute("XREVRANGE", self.store.keys.dead(queue), "+", "-", "COUNT", 1)
-        return entries[0][0].decode() if entries else None
-
-    def iter_failed(
-        self, queue: str, last_id: str = "+", *, newest_first: bool = False
-    ) -> Iterator[list[FailedMessage]]:
-        """Yield batches of a queue's failed jobs up to and including *last_id*, by default oldest first."""
-        command, start, end = (
-            ("XREVRANGE", last_id, "-") if newest_first else ("XRANGE", "-", last_id)
-        )
-        while reply := self.store.run_script(
-            "read_failed", queue, command, start, end, self._fragment
-        ):
-            last, entries = reply
-            yield [_parse_failed_job(*entry) for entry in entries]
-            start = f"({last.decode()}"
-
-    def read_reserved(self, tags: Sequence[DeliveryTag]) -> Iterator[ReservedMessage]:
-        """Yield the messages of those deliveries that are still reserved."""
-        start = 0
-        while fields := [tag.encode().encode() for tag in tags[start : start + self._batch_size]]:
-            records = self._execute("HMGET", self.store.keys.unacked, *fields)
-            self._adapt(list(filter(None, records)))
-            start += len(fields)
-            yield from filter(None, map(_parse_reserved, zip(fields, records, strict=True)))
-
-    def iter_reserved(self, may_match: Callable[[bytes], bool]) -> Iterator[list[ReservedMessage]]:
-        """Yield batches of the reserved messages of all queues, including those of stock workers.
+    def iter_set(
+        self, queue: str, state: RecordState, tenant: str | None, last: bytes | None = None
+    ) -> Iterator[list[StoredJob]]:
+        """Yield batches of a queue's scheduled, failed or succeeded jobs. The caller may remove them meanwhile.
 
         Args:
-            may_match: Receives JSON text that contains a message. If it returns False, the message is not decoded.
+            queue: The queue name.
+            state: Names the set.
+            tenant: Leave out the jobs that are known to be another tenant's.
+            last: Yield the jobs up to this member, earliest first. By default, yield all, latest first.
         """
-        cursor, seen = b"0", set[bytes]()
+        keys = self.store.keys
+        ranges = [(keys.job_set(queue, state), b"")]
+        if tenant is not None:
+            prefixes = (get_tenant_range(each, state.value) for each in (tenant, ID_SEPARATOR))
+            ranges = [(keys.by_tenant(queue), prefix) for prefix in prefixes]
+        parts = [self._iter_members(key, prefix, last) for key, prefix in ranges]
+        members = heapq.merge(*parts, reverse=last is None)
+        while references := [parse_member(each)[1] for each in islice(members, PAGE_SIZE)]:
+            records = self.store.read_records(references)
+            yield [StoredJob.from_record(each) for each in records if each.state is state]
+
+    def _iter_members(self, key: str, prefix: bytes, last: bytes | None) -> Iterator[bytes]:
+        """Yield what follows a prefix in the members of a sorted set, in the order of :meth:`iter_set`."""
+        command, start, end = "ZREVRANGEBYLEX", b"(%s\xff" % prefix, b"[" + prefix
+        if last is not None:
+            command, start, end = "ZRANGEBYLEX", end, end + last
+        while page := self._execute(command, key, start, end, "LIMIT", 0, PAGE_SIZE):
+            yield from (member.removeprefix(prefix) for member in page)
+            start = b"(" + page[-1]
+
+    def iter_stock_reservations(self) -> Iterator[list[StoredJob]]:
+        """Yield batches of the messages that stock workers hold, from all queues."""
+        key, cursor = self.store.keys.unacked, b"0"
         while True:
-            key = self.store.keys.unacked
             cursor, flat = self._execute("HSCAN", key, cursor, "COUNT", self._batch_size)
-            records = {tag: record for tag, record in _pairs(flat) if tag not in seen}
-            seen.update(records)
             self._adapt(flat[1::2])
-            candidates = [(tag, record) for tag, record in records.items() if may_match(record)]
-            yield list(filter(None, map(_parse_reserved, candidates)))
+            batch = []
+            for entry in flat[1::2]:
+                with suppress(TypeError, ValueError):  # Such a job cannot run either.
+                    message, exchange, queue = json.loads(entry)
+                    batch.append(
+                        StoredJob(json.dumps(message).encode(), None if exchange else queue)
+                    )
+            yield batch
             if cursor == b"0":
                 return
-
-
-def _pairs(flat: Sequence[bytes]) -> Iterable[tuple[bytes, bytes]]:
-    """Return the pairs of a reply that alternates between names and values."""
-    return zip(flat[::2], flat[1::2], strict=True)
-
-
-def _parse_scheduled(member: bytes, score: bytes) -> ScheduledMessage:
-    """Parse a member of a ``scheduled`` set."""
-    priority, raw = parse_scheduled_entry(member)
-    return ScheduledMessage(raw, priority, float(score) // 1 / 1000, member)
-
-
-def _parse_failed_job(entry_id: bytes, flat: Sequence[bytes]) -> FailedMessage:
-    """Parse an entry of a stream of failed jobs."""
-    fields = dict(_pairs(flat))
-    raw = fields.pop(b"message", b"")
-    text = {name.decode(): value.decode(errors="replace") for name, value in fields.items()}
-    return FailedMessage(
-        raw=raw,
-        priority=int(text.get("priority", 0)),
-        entry_id=entry_id.decode(),
-        cause=FailureCause(text.get("cause", FailureCause.ERROR.value)),
-        error=text.get("error", ""),
-        reason=text.get("reason", ""),
-        traceback=text.get("traceback", ""),
-        worker=text.get("worker", ""),
-        started=text.get("started") == "1",
-        is_redacted="redacted" in text,
-    )
-
-
-def _parse_reserved(item: tuple[bytes, bytes]) -> ReservedMessage | None:
-    """Parse an entry of Kombu's ``unacked`` hash. Return None if its message is not JSON, and so cannot run."""
-    field, record = item
-    try:
-        message, exchange, queue = json.loads(record)
-    except (TypeError, ValueError):
-        return None
-    try:
-        tag = DeliveryTag.parse(field.decode())
-    except ValueError:
-        tag = None
-    return ReservedMessage(json.dumps(message).encode(), queue, tag, has_queue=not exchange)

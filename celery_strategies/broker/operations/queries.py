@@ -8,9 +8,11 @@ from __future__ import annotations
 import json
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Any, Literal, NamedTuple, TypeAlias
+
+from celery.utils.functional import chunks
 
 from celery_strategies.broker import constants
 from celery_strategies.broker.batching import execute_batched, scan_keys
@@ -20,18 +22,25 @@ from celery_strategies.broker.models import (
     LimitId,
     QueueOptions,
     QueueSpec,
+    RecordState,
     Retention,
     SubqueueId,
-    UniqueTrailer,
+    UniqueClaim,
 )
+from celery_strategies.broker.models.records import format_time_bound, parse_member
 from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.store import Store
 from celery_strategies.utils import is_number
 
-#: Which list holds a queued job: Kombu's, or one of the three of a subqueue.
-ListKind: TypeAlias = Literal["kombu", "due", "scanned", "jobs"]
-#: In fetch order.
-SUBQUEUE_LISTS: tuple[ListKind, ...] = ("due", "scanned", "jobs")
+#: Which list holds a queued job: Kombu's, or one of the two parts of a subqueue.
+ListKind: TypeAlias = Literal["kombu", "due", "jobs"]
+#: The scores of those parts, in fetch order.
+SUBQUEUE_LISTS: dict[ListKind, tuple[str, str]] = {
+    "due": ("-inf", str(constants.DUE_BELOW)),
+    "jobs": (str(constants.DUE_BELOW), "+inf"),
+}
+#: Jobs are removed directly from one of Kombu's lists up to this length. The time for each grows with the length.
+MAX_EDITED_LENGTH = 1000
 #: Of a queue with more subqueues than this, a snapshot reads a sample of about ``SAMPLE_SIZE`` tenants.
 MAX_SUBQUEUES, SAMPLE_SIZE = 3000, 1000
 #: The fields that ``note_if_large`` in ``_classifier.lua`` writes.
@@ -41,7 +50,7 @@ LARGE_FIELDS = [
 
 
 class JobList(NamedTuple):
-    """A Redis list of queued jobs: one of Kombu's priority lists, or a part of a subqueue."""
+    """A list of queued jobs: one of Kombu's priority lists, or a part of a subqueue."""
 
     key: str
     priority: int
@@ -78,6 +87,20 @@ class JobList(NamedTuple):
         return self.kind != "kombu"
 
     @property
+    def is_set_aside(self) -> bool:
+        """Whether the jobs have left their tenant's backlog, because they are due, requeued or throttled."""
+        return self.kind == "due" or self.throttled_by is not None
+
+    @property
+    def scores(self) -> tuple[str, str]:
+        """The range of the list within its subqueue."""
+        return SUBQUEUE_LISTS[self.kind]
+
+    def is_same(self, other: JobList) -> bool:
+        """Return whether two values describe one list, perhaps at different times."""
+        return (self.key, self.kind) == (other.key, other.kind)
+
+    @property
     def subqueue(self) -> SubqueueId:
         """The subqueue of which the list is a part."""
         return SubqueueId(self.tenant, self.throttled_by)
@@ -110,6 +133,7 @@ class QueueRecord(NamedTuple):
     #: The ETA of the earliest of those.
     first_due: float | None
     failed_jobs: int
+    succeeded: int
     #: How many of the failed jobs the retention may drop, and how many it has dropped.
     evictable: int
     evicted: int
@@ -140,7 +164,7 @@ def get_pause_end(store: Store, seconds: object) -> int:
 def find_used_queues(store: Store, queues: Sequence[QueueSpec]) -> set[str]:
     """Return those queues that have queued, scheduled or failed jobs, or have had subqueues."""
     keys = store.keys
-    kinds = (keys.state, keys.scheduled, keys.dead)
+    kinds = (keys.state, keys.scheduled, keys.failed)
     commands = [
         ("EXISTS", *(key(queue.name) for key in kinds), *keys.kombu_lists([queue]))
         for queue in queues
@@ -184,9 +208,9 @@ def count_unreported(store: Store, queue: str) -> int:
     return store.connection.execute("ZCARD", store.keys.unreported(queue))
 
 
-def is_rearranging(store: Store, queues: Sequence[str]) -> bool:
-    """Return whether many jobs of these queues are passing from one list to another."""
-    return any(execute_batched(store, [("EXISTS", *store.keys.leases(queue)) for queue in queues]))
+def is_classifying(store: Store, queues: Sequence[str]) -> bool:
+    """Return whether a worker is sorting a backlog of any of these queues by tenant."""
+    return any(execute_batched(store, [("EXISTS", store.keys.classifier(each)) for each in queues]))
 
 
 class UniqueRecord(NamedTuple):
@@ -194,28 +218,22 @@ class UniqueRecord(NamedTuple):
 
     calls: int
     due_at: float | None
-    #: The message of a debounced job's latest call, if the queued one is older.
-    pending: bytes | None
 
 
-def get_unique(store: Store, trailer: UniqueTrailer) -> UniqueRecord | None:
+def get_unique(store: Store, claim: UniqueClaim) -> UniqueRecord | None:
     """Return the state of a message's key, or None if the message does not hold it."""
-    fields = ("token", "calls", "due_at", "pending")
-    token, calls, due_at, pending = store.connection.execute(
-        "HMGET", store.keys.unique(trailer.key), *fields
-    )
-    if token != trailer.token.encode():
+    key = store.keys.unique(claim.key)
+    token, calls, due_at = store.connection.execute("HMGET", key, "token", "calls", "due_at")
+    if token != claim.token.encode():
         return None
-    return UniqueRecord(int(calls or 0), int(float(due_at)) / 1000 if due_at else None, pending)
+    return UniqueRecord(int(calls or 0), int(float(due_at)) / 1000 if due_at else None)
 
 
-def find_revoked(store: Store, task_ids: Sequence[str]) -> set[str]:
-    """Return those task ids that are recorded as revoked."""
-    if not task_ids:
-        return set()
+def get_revoke_expiries(store: Store, task_ids: Sequence[str]) -> list[float]:
+    """Return for each task id until when it is revoked, or 0."""
     encoded = [task_id.encode(errors="replace") for task_id in task_ids]
-    scores = store.connection.execute("ZMSCORE", store.keys.revoked, *encoded)
-    return {task_id for task_id, score in zip(task_ids, scores, strict=True) if score}
+    scores = store.connection.execute("ZMSCORE", store.keys.revoked, *encoded) if encoded else ()
+    return [float(score or 0) for score in scores]
 
 
 def get_queue_options(store: Store) -> dict[str, QueueOptions]:
@@ -244,20 +262,17 @@ def get_bound_queues(store: Store, timeout: float = math.inf) -> set[str]:
 
 def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -> QueueRecord:
     """Return the state of a queue, apart from its subqueues and limits. *priorities* are those of Kombu's lists."""
-    scheduled, due, failed_jobs, evictable, unique_keys = execute_batched(
+    scheduled, due, first, failed_jobs, succeeded, evictable, unique_keys = execute_batched(
         store,
         [
             ("ZCARD", store.keys.scheduled(queue)),
-            ("ZCOUNT", store.keys.scheduled(queue), "-inf", round(1000 * now)),
-            ("XLEN", store.keys.dead(queue)),
+            ("ZLEXCOUNT", store.keys.scheduled(queue), "-", format_time_bound(now)),
+            ("ZRANGE", store.keys.scheduled(queue), 0, 0),
+            ("ZCARD", store.keys.failed(queue)),
+            ("ZCARD", store.keys.job_set(queue, RecordState.SUCCEEDED)),
             ("ZCARD", store.keys.evictable(queue)),
             ("ZCARD", store.keys.unique_keys(queue)),
         ],
-    )
-    first_due = (
-        store.connection.execute("ZRANGE", store.keys.scheduled(queue), 0, 0, "WITHSCORES")
-        if due
-        else ()
     )
     fields = ("next_job", "next_job_since", "lock_owner", "lock_renewed_at", "weight_overrides")
     state = _read_state(store, queue, ["evicted", *fields])
@@ -267,8 +282,9 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -
         kombu_lists=get_kombu_lists(store, queue, priorities),
         scheduled=scheduled,
         due=due,
-        first_due=float(first_due[1]) / 1000 if first_due else None,
+        first_due=parse_member(first[0])[0] if due and first else None,
         failed_jobs=failed_jobs,
+        succeeded=succeeded,
         evictable=evictable,
         unique_keys=unique_keys,
         evicted=int(state.get("evicted", 0)),
@@ -300,8 +316,10 @@ def get_stopped(store: Store, queue: str) -> dict[tuple[str | None, int], bool]:
     for field, cause in store.scan_items("HSCAN", store.keys.state(queue)):
         if field.startswith(b"stopped:"):
             _, priority, tenant = field.decode(errors="replace").split(":", 2)
-            # The cause is the entry id of a failed job, or a delivery tag. Only a tag has colons.
-            stopped[tenant or None, int(priority)] = b":" not in cause
+            # See failure() in lua/core/_ids.lua.
+            stopped[tenant or None, int(priority)] = cause.startswith(
+                constants.ID_SEPARATOR.encode()
+            )
     return stopped
 
 
@@ -313,7 +331,11 @@ def get_kombu_lists(store: Store, queue: str, priorities: Iterable[int]) -> list
 
 def measure_lists(store: Store, lists: Sequence[JobList]) -> list[JobList]:
     """Return the lists that are not empty, with their current lengths."""
-    lengths = execute_batched(store, [("LLEN", job_list.key) for job_list in lists])
+    commands = [
+        ("ZCOUNT", each.key, *each.scores) if each.is_subqueue else ("LLEN", each.key)
+        for each in lists
+    ]
+    lengths = execute_batched(store, commands)
     return [
         job_list._replace(length=length)
         for job_list, length in zip(lists, lengths, strict=True)
@@ -323,7 +345,7 @@ def measure_lists(store: Store, lists: Sequence[JobList]) -> list[JobList]:
 
 def get_subqueues(store: Store, queue: str) -> list[JobList]:
     """Return the non-empty lists of the indexed subqueues in all priorities of a queue."""
-    return measure_subqueues(store, queue, get_subqueue_index(store, queue))
+    return measure_subqueues(store, get_subqueue_index(store, queue))
 
 
 def sample_tenants(
@@ -361,7 +383,7 @@ def sample_subqueues(
     total, named = int(state.pop("size", 0)), {*named, *state.values()}
     sample, counts = sample_tenants(store, queue, size, extra=len(named))
     index = get_subqueue_index(store, queue, sample | named)
-    lists = measure_subqueues(store, queue, sorted(index, key=lambda each: each.part))
+    lists = measure_subqueues(store, sorted(index, key=lambda each: each.part))
     # The named tenants are not typical. Any other list stands for the unread subqueues of its part.
     typical = Counter(each.part for each in index if each.tenant not in named)
     unread = counts - Counter(each.part for each in index)
@@ -376,31 +398,72 @@ def sample_subqueues(
     return [each._replace(unlisted=ends[i + 1] - ends[i]) for i, each in enumerate(lists)]
 
 
-def measure_subqueues(store: Store, queue: str, subqueues: Iterable[JobList]) -> list[JobList]:
+def measure_subqueues(store: Store, subqueues: Iterable[JobList]) -> list[JobList]:
     """Return the non-empty lists of some results of :func:`get_subqueue_index`, each subqueue's in fetch order."""
-    lists = [
-        each._replace(key=getattr(store.keys, kind)(queue, each.priority, each.subqueue), kind=kind)
-        for each in subqueues
-        for kind in SUBQUEUE_LISTS
-    ]
+    lists = [each._replace(kind=kind) for each in subqueues for kind in SUBQUEUE_LISTS]
     return measure_lists(store, lists)
+
+
+def get_position(store: Store, subqueue: JobList, reference: bytes) -> tuple[JobList, int]:
+    """Return the list of a subqueue that has a job, and the number of jobs before it there."""
+    key, due = subqueue.key, SUBQUEUE_LISTS["due"]
+    rank, due_count = execute_batched(store, [("ZRANK", key, reference), ("ZCOUNT", key, *due)])
+    if (rank or 0) < due_count:
+        return subqueue._replace(kind="due"), rank or 0
+    return subqueue._replace(kind="jobs"), (rank or 0) - due_count
+
+
+def get_tenant_range(tenant: str | None, kind: str) -> bytes:
+    """Return what some members of a queue's ``by_tenant`` begin with, as ``tenant_index`` in ``_ids.lua`` does."""
+    return f"{tenant or ''}\0{kind}\0".encode(errors="replace")
+
+
+def scan_tenants(store: Store, queue: str) -> Iterator[list[str | None]]:
+    """Yield the tenants that have subqueues, up to ``SAMPLE_SIZE`` at a time. None is missed that keeps one."""
+
+    def scan() -> Iterator[str | None]:
+        seen = set()
+        for priority in ALL_PRIORITIES:
+            for member, _ in store.scan_items("ZSCAN", store.keys.subqueues(queue, priority)):
+                if (tenant := SubqueueId.parse(member.decode(errors="replace")).tenant) not in seen:
+                    seen.add(tenant)
+                    yield tenant
+
+    return chunks(scan(), SAMPLE_SIZE)
+
+
+def _read_index(
+    store: Store, queue: str, tenants: Collection[str | None]
+) -> Iterator[tuple[int, bytes, bytes | None]]:
+    """Yield the priority, member and score of a queue's subqueues, or of those that some tenants may have."""
+    indexes = {priority: store.keys.subqueues(queue, priority) for priority in ALL_PRIORITIES}
+    if not tenants:
+        for priority, key in indexes.items():
+            yield from ((priority, *each) for each in store.scan_items("ZSCAN", key))
+        return
+    prefixes = [get_tenant_range(each, "throttled") for each in tenants]
+    key = store.keys.by_tenant(queue)
+    commands = [("ZRANGEBYLEX", key, b"[" + each, b"(%s\xff" % each) for each in prefixes]
+    replies = execute_batched(store, [*(("EXISTS", each) for each in indexes.values()), *commands])
+    main = [(each or "").encode(errors="replace") for each in tenants]
+    members = {priority: list(main) for priority in indexes if replies[priority]}
+    for prefix, throttled in zip(prefixes, replies[len(indexes) :], strict=True):
+        for waiter in (each.removeprefix(prefix) for each in throttled):
+            members.setdefault(int(waiter[:1]), []).append(waiter[1:])
+    for priority, names in members.items():
+        scores = store.connection.execute("ZMSCORE", indexes[priority], *names)
+        yield from ((priority, *each) for each in zip(names, scores, strict=True))
 
 
 def get_subqueue_index(
     store: Store, queue: str, tenants: Collection[str | None] = ()
 ) -> list[JobList]:
     """Return the last list of each indexed subqueue of a queue, or of some tenants. Its length is 0: it is not read."""
-    finish_times, names = {}, [(each or "").encode() for each in tenants]
-    for priority in ALL_PRIORITIES:
-        key = store.keys.subqueues(queue, priority)
-        scores = store.scan_items("ZSCAN", key)
-        fields = [f"throttled_jobs:{priority}:{each or ''}" for each in tenants]
-        if tenants and not _read_state(store, queue, fields):
-            scores = zip(names, store.connection.execute("ZMSCORE", key, *names), strict=True)
-        for member, score in scores:
-            subqueue = SubqueueId.parse(member.decode(errors="replace"))
-            if score and (not tenants or subqueue.tenant in tenants):
-                finish_times[priority, subqueue] = float(score)
+    finish_times = {
+        (priority, SubqueueId.parse(member.decode(errors="replace"))): float(score)
+        for priority, member, score in _read_index(store, queue, tenants)
+        if score
+    }
     busy = {priority for (priority, _), score in finish_times.items() if score == -math.inf}
     for priority in busy:  # See lua/fair_share/_fair_share.lua.
         for entry, _ in store.scan_items("ZSCAN", store.keys.loads(queue, priority)):

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from celery.utils.functional import chunks
 from kombu import Connection
 
 from celery_strategies.broker.connect import REPLY_TIMEOUT, Broker, get_address, split_failover_list
 from celery_strategies.broker.connection import Argument
+from celery_strategies.broker.constants import PURGE_BATCH_SIZE
 from celery_strategies.broker.functions import delete_libraries
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
@@ -17,6 +19,7 @@ from celery_strategies.broker.models import (
     SubqueueId,
 )
 from celery_strategies.broker.store import Store
+from celery_strategies.broker.store.base import PAGE_SIZE
 
 
 class OperatorStore(Store):
@@ -61,20 +64,25 @@ class OperatorStore(Store):
         """
         while reply := self.run_script("rollback", queue, batch_size):
             moved, freed = reply
+            self.return_jobs()
             if moved or not freed:
                 return moved
         return None
 
     def purge(
-        self, queue: str, priorities: Iterable[int] = ALL_PRIORITIES, batch_size: int = 25
+        self,
+        queue: str,
+        priorities: Iterable[int] = ALL_PRIORITIES,
+        batch_size: int = PURGE_BATCH_SIZE,
     ) -> int:
         """Delete a queue's backlog, and return the number of jobs deleted.
 
         Args:
             queue: The queue name.
             priorities: Those whose Kombu lists to delete: see ``Keys.get_own_priorities``.
-            batch_size: The number of subqueues that one call deletes.
+            batch_size: The number of jobs that one call deletes.
         """
+        self.return_jobs()
         total, digits = 0, "".join(map(str, priorities))
         while True:
             deleted, freed = self.run_script("purge", queue, digits, batch_size)
@@ -90,6 +98,12 @@ class OperatorStore(Store):
         for priority, subqueue in subqueues:
             pairs += (priority, subqueue.encode())
         return self.run_script("reindex_subqueues", queue, int(dry_run), *pairs)
+
+    def restore_references(self, *, dry_run: bool) -> int:
+        """Read all records, put back the jobs that have lost their reference, and return their number."""
+        references = (reference for reference, _ in self.scan_items("HSCAN", self.keys.records))
+        pages = chunks(references, PAGE_SIZE)
+        return sum(self.run_script("restore_references", int(dry_run), *page) for page in pages)
 
     def reconcile_size(self, queue: str) -> int:
         """Recompute the number of jobs in a queue's subqueues, and return by how much the counter was wrong."""

@@ -32,6 +32,8 @@ class RunningJob:
     #: The limits that count the job as running.
     limits: tuple[LimitId, ...]
     priority: int
+    #: The reference to the job's record.
+    reference: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,6 +80,12 @@ def get_workers(store: Store, now: float, name: str | None = None) -> list[Worke
             )
         )
     return workers
+
+
+def get_worker_name(store: Store, worker_id: str) -> str:
+    """Return a worker's node name, or its id if it is gone."""
+    info = store.connection.execute("HGET", store.keys.worker(worker_id), "info")
+    return WorkerInfo.parse(info).name if info else worker_id
 
 
 @lru_cache(maxsize=16)

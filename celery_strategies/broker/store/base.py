@@ -12,7 +12,7 @@ from redis.exceptions import NoScriptError
 from celery_strategies.broker.connection import Argument, RedisConnection, Reply
 from celery_strategies.broker.functions import Functions, FunctionUnavailableError
 from celery_strategies.broker.keys import DEFAULT_NAMES, Keys, KombuNames
-from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.models import JobRecord, QueueSpec
 from celery_strategies.broker.scripts import FUNCTION_SCRIPTS, load_library, load_script
 
 #: The number of members of a sorted set that one call reads or writes.
@@ -70,12 +70,12 @@ class BaseStore:
     def describe_error(self, error: Exception, queues: Iterable[QueueSpec]) -> str:
         """Return a readable cause of a failed call. For WRONGTYPE, find the offending key among those of *queues*."""
         if "WRONGTYPE" in str(error):
-            expected_types = dict.fromkeys(self.keys.kombu_lists(queues), "list")
-            expected_types |= {self.keys.unacked: "hash", self.keys.unacked_index: "zset"}
-            for key, expected in expected_types.items():
-                actual = self.connection.execute("TYPE", key).decode()
-                if actual not in (expected, "none"):
-                    return f"the key {key} is a {actual}, not a {expected}: rename or delete it"
+            for key in self.keys.kombu_lists(queues):
+                if (actual := self.connection.execute("TYPE", key).decode()) not in (
+                    "list",
+                    "none",
+                ):
+                    return f"the key {key} is a {actual}, not a list: rename or delete it"
         return str(error).rstrip(".")
 
     def scan_items(
@@ -89,14 +89,31 @@ class BaseStore:
             if cursor == b"0":
                 return
 
-    def _read_sorted_set(self, key: str) -> list[bytes]:
-        """Return the members of a sorted set in order, reading a page at a time. The result is not a snapshot."""
-        members: list[bytes] = []
-        while page := self.connection.execute(
-            "ZRANGE", key, len(members), len(members) + PAGE_SIZE - 1
-        ):
-            members += page
-        return members
+    def read_records(self, references: Sequence[bytes]) -> Iterator[JobRecord]:
+        """Yield those of some records that exist."""
+        return self._read_records(references, are_ids=False)
+
+    def find_records(self, task_ids: Sequence[str]) -> Iterator[JobRecord]:
+        """Yield the records of the jobs with these task ids."""
+        names = [each.encode(errors="replace") for each in task_ids if "\0" not in each]
+        return self._read_records(names, are_ids=True)
+
+    def _read_records(self, names: Sequence[bytes], are_ids: bool) -> Iterator[JobRecord]:
+        """Run ``read_records.lua`` until it has read all names."""
+        start = 0
+        while page := names[start : start + PAGE_SIZE]:
+            count, *flat = self.run_script("read_records", int(are_ids), *page)
+            yield from map(JobRecord.parse, flat[::3], flat[1::3], flat[2::3])
+            start += count
+
+    def return_jobs(self) -> None:
+        """Move the jobs in the outbox to Kombu's lists. Call this after each script that may return jobs there."""
+        while references := self.connection.execute("LRANGE", self.keys.outbox, 0, 9):
+            arguments: dict[bytes, tuple[Argument, Argument]] = dict.fromkeys(references, ("", ""))
+            for each in self.read_records(references):
+                arguments[each.reference] = each.digest, each.render(for_kombu=True)
+            flat = (value for name, values in arguments.items() for value in (name, *values))
+            self.run_script("return_jobs", *flat)
 
 
 @lru_cache(maxsize=256)

@@ -19,10 +19,10 @@ from celery_strategies.broker.models import (
     PendingWork,
     QueueSpec,
     decode_envelope,
-    parse_scheduled_entry,
     serialize_rule,
 )
-from celery_strategies.broker.store.base import PAGE_SIZE, BaseStore, encode_queues
+from celery_strategies.broker.models.records import parse_member
+from celery_strategies.broker.store.base import BaseStore, encode_queues
 from celery_strategies.settings import LimitRule
 
 
@@ -67,16 +67,13 @@ class QueueOperations(BaseStore):
 
     def get_scheduled(self, queue: str, count: int, max_bytes: float = math.inf) -> list[Envelope]:
         """Return the first *count* messages that wait for their ETA, or fewer if those exceed *max_bytes*."""
-        key, entries, page_size = self.keys.scheduled(queue), list[bytes](), 1
-        while len(entries) < count and max_bytes > 0:
-            end = min(count, len(entries) + page_size) - 1
-            if not (page := self.connection.execute("ZRANGE", key, len(entries), end)):
+        members = self.connection.execute("ZRANGE", self.keys.scheduled(queue), 0, count - 1)
+        envelopes = []
+        for record in self.read_records([parse_member(each)[1] for each in members[:count]]):
+            envelopes.append(decode_envelope(record.render()))
+            if (max_bytes := max_bytes - len(record.message)) <= 0:
                 break
-            entries += page
-            max_bytes -= sum(map(len, page))
-            # Pages start small, because the size of the messages is unknown at first.
-            page_size = min(2 * page_size, PAGE_SIZE)
-        return [decode_envelope(parse_scheduled_entry(entry)[1]) for entry in entries]
+        return envelopes
 
     def get_backlog(self, queue: QueueSpec) -> int:
         """Return the number of waiting, throttled and paused jobs in a queue."""
@@ -150,8 +147,8 @@ class QueueOperations(BaseStore):
         return [queue for queue, count in zip(queues, counts, strict=True) if count]
 
     def has_stock_reservations(self) -> bool:
-        """Return whether Kombu's index has a message whose visibility timeout has begun. Ours begin in the future."""
-        return bool(self.connection.execute("ZCOUNT", self.keys.unacked_index, "-inf", time.time()))
+        """Return whether a stock worker holds a message."""
+        return bool(self.connection.execute("EXISTS", self.keys.unacked_index))
 
     # Periodic maintenance
 
@@ -162,10 +159,14 @@ class QueueOperations(BaseStore):
             Milliseconds until the next such time, or None if nothing is scheduled. With a *worker_id*, the result is
             a little later if another worker will call at that time.
         """
-        return self.run_script("promote_scheduled", time.time() * 1000, worker_id, *queues)
+        now_ms = time.time() * 1000
+        delay_ms, has_outbox = self.run_script("promote_scheduled", now_ms, worker_id, *queues)
+        if has_outbox:
+            self.return_jobs()
+        return delay_ms
 
     def maintain_queues(self, queues: Sequence[QueueSpec]) -> dict[str, float]:
-        """Apply the retention of failed jobs, and observe each queue's next job.
+        """Apply the retention of finished jobs, and observe each queue's next job.
 
         Returns:
             For the first queues, as far as the call got: the seconds for which the next job has been the same.
@@ -190,7 +191,8 @@ def _build_work_checks(
     """Return one ``EXISTS`` for each field of ``PendingWork``."""
     keys = Keys(names)
     groups = (
-        [key for name, _ in queues for key in (keys.scheduled(name), keys.timers(name))],
+        [key for name, _ in queues for key in (keys.scheduled(name), keys.timers(name))]
+        + [keys.outbox],
         [keys.unreported(name) for name, _ in queues],
         [keys.subqueues(name, each) for name, priorities in queues for each in priorities]
         + keys.kombu_lists(queues),

@@ -9,8 +9,6 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Any
 
-from kombu.utils import json as kombu_json
-
 from celery_strategies.broker.models import (
     Competition,
     DeliveryTag,
@@ -18,12 +16,14 @@ from celery_strategies.broker.models import (
     Envelope,
     Failure,
     FailureCause,
+    JobRecord,
     LimitId,
     Placement,
     QueueSpec,
     RaisedError,
     RequeueReason,
     Reservation,
+    ReservationRecord,
     SubqueueId,
     TaskLimit,
     Verdict,
@@ -96,18 +96,30 @@ class ReservationOperations(BaseStore):
             on_timer(timer_ms / 1000)
         if not job:
             return None
-        tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks, has_revokes = job
+        (
+            tag,
+            queue,
+            message,
+            fencing_token,
+            subqueue,
+            sequence_id,
+            paused_tasks,
+            reference,
+            changed,
+        ) = job
+        record = JobRecord.parse(reference, changed, message) if changed else None
         tenant, limit = _parse_subqueue(subqueue)
         return Reservation(
             DeliveryTag.parse(tag.decode()),
             queue.decode(),
-            message,
+            record.render() if record else message,
             int(fencing_token) if fencing_token else None,
             limit,
             sequence_id.decode(errors="replace") if sequence_id else None,
             paused_tasks,
             tenant,
-            bool(has_revokes),
+            reference,
+            record is not None and "revoked" in record.fields,
         )
 
     def acquire_limits(
@@ -137,50 +149,53 @@ class ReservationOperations(BaseStore):
         arguments = (tag.encode(), json.dumps(requests), int(resumes))
         return bool(self.run_script("acquire_limits", *arguments))
 
-    def start_unique(self, tag: DeliveryTag) -> bool:
-        """Free the unique key of a job that is about to start. Return False if the reservation has ended instead."""
-        return bool(self.run_script("start_unique", tag.encode(), time.time() * 1000))
+    def start_unique(self, tag: DeliveryTag) -> bool | str:
+        """Free the unique key of a job that is about to start.
+
+        Returns:
+            True if the job may start, or False if its reservation has ended instead. For a debounced job, the id of a
+            later job of its key if one has started.
+        """
+        reply = self.run_script("start_unique", tag.encode(), time.time() * 1000)
+        return reply.decode(errors="replace") if isinstance(reply, bytes) else bool(reply)
 
     def await_result(self, tag: DeliveryTag) -> None:
         """Let a result that is stored from now on end the unique key of a reserved job, even before the job's ack."""
         self.run_script("await_result", tag.encode())
 
-    def start_generation(self, key: str, generation: int, task_id: str) -> str | None:
-        """Record that a debounced job starts. If a later job of its key has started, return that job's id instead."""
-        later_id = self.run_script("start_generation", key, generation, task_id)
-        return None if later_id is None else later_id.decode(errors="replace")
-
     def back_off(
         self,
         tag: DeliveryTag,
-        message: bytes,
+        properties: str,
         delay: float,
         target: Sequence[LimitId] | str,
         stats_entry: bytes = b"",
+        starts_over: bool = True,
     ) -> bool:
         """End a reservation, suspend limits for all workers, and make the job the first that waits for them.
 
         Args:
             tag: The reservation.
-            message: Replaces the reserved one.
+            properties: For the job's record, from ``encode_properties``.
             delay: In seconds, at most a day.
             target: The limits, or the name of a task that has none.
             stats_entry: How the attempt has ended, from ``encode_stats_entry``.
+            starts_over: False if the job may resume or expire, and so cannot stand for a later call of a unique task.
         """
         task, limits = (
             (target, [LimitId.for_task_pause(target)])
             if isinstance(target, str)
             else (None, target)
         )
-        arguments = (tag.encode(), message, delay * 1000, stats_entry, task)
-        return bool(self.run_script("back_off", *arguments, *(limit.encode() for limit in limits)))
+        arguments = (tag.encode(), properties, delay * 1000, stats_entry, int(starts_over), task)
+        return bool(self._put_back("back_off", *arguments, *(limit.encode() for limit in limits)))
 
     def checkpoint(
         self,
         tag: DeliveryTag,
         number: int,
         task_id: str,
-        message: bytes | None = None,
+        properties: str | None = None,
         competition: Competition | None = None,
         has_state: bool = True,
     ) -> tuple[Verdict, str | None]:
@@ -188,16 +203,16 @@ class ReservationOperations(BaseStore):
 
         Args:
             tag: The reservation.
-            number: Numbers the job's calls from 1, so that Redis can ignore a message that arrives after a newer one.
+            number: Numbers the job's calls from 1, so that Redis can ignore one that arrives after a newer one.
             task_id: The id under which the job would be revoked.
-            message: Replaces the reserved one.
+            properties: For the job's record, if they have changed. From ``encode_properties``.
             competition: Given if the job is ready to yield.
-            has_state: Whether the job could resume from *message*.
+            has_state: Whether the job could resume from its checkpoint.
 
         Returns:
             The verdict, and for ``YIELD`` the queue of the job that waits.
         """
-        arguments: list[Any] = [tag.encode(), number, task_id.encode(errors="replace"), message]
+        arguments: list[Any] = [tag.encode(), number, task_id.encode(errors="replace"), properties]
         arguments.append(int(has_state))
         if competition:
             time_slice, queues, strategy, across_queues = competition
@@ -206,19 +221,23 @@ class ReservationOperations(BaseStore):
         verdict, *queue = self.run_script("checkpoint", *arguments)
         return Verdict(verdict.decode()), queue[0].decode() if queue else None
 
-    def yield_job(self, tag: DeliveryTag, message: bytes, stats_entry: bytes = b"") -> bool:
-        """End the reservation of a job that has stopped at a checkpoint, and make *message* the first of its tenant."""
-        return bool(self.run_script("yield", tag.encode(), message, stats_entry))
+    def yield_job(self, tag: DeliveryTag, properties: str, stats_entry: bytes = b"") -> bool:
+        """End the reservation of a job that has stopped at a checkpoint, and make it the first of its tenant."""
+        return bool(self._put_back("yield", tag.encode(), properties, stats_entry))
+
+    def _put_back(self, script: str, *arguments: Any) -> Any:
+        """Run a script that may return a job to Kombu's list, and return its reply."""
+        reply = self.run_script(script, *arguments)
+        self.return_jobs()
+        return reply
 
     def admit_suspect(self, tag: DeliveryTag, max_deliveries: int) -> bool:
         """Return whether a redelivered job may start beside its worker's other jobs: see ``admit_suspect.lua``."""
         return bool(self.run_script("admit_suspect", tag.encode(), max_deliveries))
 
-    def track_unknown_task(self, queue: str, task_id: str, name: str, grace_ms: int) -> int | None:
+    def track_unknown_task(self, tag: DeliveryTag, name: str, grace_ms: int) -> int | None:
         """Return for how many milliseconds a job has waited for a worker that knows its task; None to give up."""
-        return self.run_script(
-            "track_unknown_task", queue, ascii(task_id), json.dumps(name), grace_ms
-        )
+        return self.run_script("track_unknown_task", tag.encode(), json.dumps(name), grace_ms)
 
     def ack_early(self, tag: DeliveryTag) -> bool:
         """Prevent redelivery of a job that is about to start. The slot keeps the reservation.
@@ -226,15 +245,17 @@ class ReservationOperations(BaseStore):
         Returns:
             False if the reservation has ended, so that the job must not start.
         """
-        execute, encoded = self.connection.execute, tag.encode()
-        # The second command recognizes a repeated call.
-        return bool(
-            execute("ZREM", self.keys.unacked_index, encoded)
-            or execute("HEXISTS", self.keys.unacked, encoded)
-        )
+        removed = self.connection.execute("HDEL", self.keys.worker(tag.worker_id), tag.encode())
+        return bool(removed or self._get_reservation(tag))  # The second recognizes a repeated call.
+
+    def _get_reservation(self, tag: DeliveryTag) -> ReservationRecord | None:
+        """Return a reservation, or None if it has ended."""
+        encoded = self.connection.execute("HGET", self.keys.worker(tag.worker_id), tag.slot)
+        reservation = encoded and ReservationRecord.parse(encoded)
+        return reservation if reservation and reservation.tag == tag else None
 
     def ack(self, tag: DeliveryTag, *, started: bool = True, stats_entry: bytes = b"") -> bool:
-        """End a reservation, delete its message, and count its *stats_entry*, as :meth:`fetch` does.
+        """End a reservation, delete its job, and count its *stats_entry*, as :meth:`fetch` does.
 
         A job that has not *started* is refunded to limits and tenant.
         """
@@ -255,7 +276,7 @@ class ReservationOperations(BaseStore):
             reason: Decides whether the message goes to the front or the back.
             max_deliveries: The number of crashes after which the job fails instead; 0 for unlimited.
         """
-        reply = self.run_script("requeue", tag.encode(), reason.value, max_deliveries)
+        reply = self._put_back("requeue", tag.encode(), reason.value, max_deliveries)
         _log_failed_job(reply)
         return bool(reply)
 
@@ -314,42 +335,34 @@ class ReservationOperations(BaseStore):
         reply = self.run_script("claim_failure", now * 1000, claim_ms, *queues)
         if not reply:
             return None
-        queue, entry_id, message, reason, cause, attempt, started, age_ms = reply
+        record, now_ms = JobRecord.parse(*reply[:3]), reply[3]
+        failure = record.fields["failure"]
         return Failure(
-            queue.decode(),
-            entry_id.decode(),
-            message,
-            reason.decode(),
-            FailureCause(cause.decode()),
-            attempt,
-            started == b"1",
-            now - (age_ms + 1) / 1000,  # The script rounds to milliseconds.
+            record.fields["queue"],
+            record.reference,
+            record.tag,
+            record.render(),
+            failure["reason"],
+            FailureCause(failure["cause"]),
+            failure["attempts"],
+            failure["started"],
+            now - (now_ms + 1 - record.tag.fetched_at_us // 1000) / 1000,  # Rounded to the past.
         )
 
     def confirm_failure(self, failure: Failure, disposal: Disposal = Disposal.KEEP) -> None:
         """Record that a claimed failed job has taken the failure path, and optionally delete the record."""
-        self.run_script("confirm_failure", failure.queue, failure.entry_id, disposal.value)
-
-    def replace_reserved_message(self, tag: DeliveryTag, queue: str, envelope: Envelope) -> None:
-        """Overwrite a message in Kombu's ``unacked`` hash, without waiting for a reply.
-
-        Does not check that the reservation still exists.
-        """
-        # The scripts cut off the end of the record by its length, so the queue is encoded as cjson does.
-        name = json.dumps(queue, ensure_ascii=False).replace("/", r"\/")
-        record = f'[{kombu_json.dumps(envelope)},"",{name}]'
-        self.connection.send_nowait(("HSET", self.keys.unacked, tag.encode(), record))
+        self.run_script("confirm_failure", failure.reference, failure.tag.encode(), disposal.value)
 
     def get_reserved_message(self, tag: DeliveryTag) -> tuple[Envelope | None, bool]:
         """Return a reserved message (None if the reservation has ended), and whether it was acked early.
 
         The second result is also True if the reservation has ended.
         """
-        record, score = self.connection.pipeline(
-            ("HGET", self.keys.unacked, tag.encode()),
-            ("ZSCORE", self.keys.unacked_index, tag.encode()),
-        )
-        return (json.loads(record)[0] if record else None), score is None
+        reservation = self._get_reservation(tag)
+        records = self.read_records([reservation.reference.encode()] if reservation else [])
+        envelope = next((json.loads(each.render()) for each in records), None)
+        key = self.keys.worker(tag.worker_id)
+        return envelope, not self.connection.execute("HEXISTS", key, tag.encode())
 
 
 def _log_failed_job(reply: int | list[bytes]) -> None:

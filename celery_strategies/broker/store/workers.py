@@ -13,6 +13,7 @@ from celery_strategies.broker.constants import UNREGISTER_BATCH_SIZE
 from celery_strategies.broker.models import (
     DeliveryTag,
     HeartbeatReply,
+    JobRecord,
     JobStage,
     LockState,
     QueueOptions,
@@ -121,7 +122,9 @@ class WorkerOperations(BaseStore):
             if tags is not None:
                 encoded_tags = json.dumps([tag.encode() for tag in tags])
             arguments = (worker_id, int(only_if_stale), max_deliveries, known, encoded_tags)
-            return self.run_script("unregister", *arguments)
+            reply = self.run_script("unregister", *arguments)
+            self.return_jobs()
+            return reply
 
         # The script would read and sort all reservations for each batch. Only the last batch is left to it.
         tags = {reservation.tag for reservation in self.get_reservations(worker_id)}
@@ -150,31 +153,35 @@ class WorkerOperations(BaseStore):
         """Release a worker's single active consumer locks, and return the queues whose lock it held."""
         return [queue.decode() for queue in self.run_script("release_locks", worker_id, *queues)]
 
-    def add_revoked(
-        self, task_ids: Sequence[str], ttl: int, max_records: int, queues: Sequence[str] = ()
+    def revoke(
+        self, task_ids: Sequence[str], ttl: int, max_ids: int, *, renew: bool = True
     ) -> None:
-        """Record revoked tasks, for workers that connect later.
+        """Revoke the jobs with these ids: those that have a record, and those published before *ttl* has passed.
 
         Args:
-            task_ids: The tasks.
-            ttl: Seconds for which to keep a record.
-            max_records: Beyond this number, or fewer on a small server, the records that expire first are dropped.
-            queues: The *ttl* begins when the last job that is now scheduled in these queues is due.
+            task_ids: The jobs.
+            ttl: In seconds.
+            max_ids: Beyond this number, or fewer on a small server, the ids that expire first are forgotten.
+            renew: False for ids that were only learned from others, which must not keep each other's revokes alive.
         """
         for start in range(0, len(task_ids), PAGE_SIZE):
-            page = map(str, task_ids[start : start + PAGE_SIZE])
-            self.run_script("add_revoked", ttl, max_records, json.dumps(queues), *page)
+            page = (
+                str(each).encode(errors="replace") for each in task_ids[start : start + PAGE_SIZE]
+            )
+            self.run_script("revoke", ttl, max_ids, int(renew), *page)
 
-    def is_revoked(self, task_id: str) -> bool:
-        """Return whether a task id has a revoke that has not expired."""
+    def is_revoked(self, task_id: str, reference: bytes) -> bool:
+        """Return whether a running job is revoked: in its record, or by its id in case Redis has lost the record."""
+        record = self.connection.execute("HGET", self.keys.records, reference)
         member = task_id.encode(errors="replace")
         expires_at = self.connection.execute("ZSCORE", self.keys.revoked, member)
-        return float(expires_at or 0) > time.time()
+        is_marked = record and "revoked" in JobRecord.parse(reference, record, b"").fields
+        return bool(is_marked) or float(expires_at or 0) > time.time()
 
-    def prune_and_get_revoked(self, ttl: int, max_records: int) -> list[str]:
-        """Drop expired and surplus revokes as :meth:`add_revoked` does, and return the task ids of the others."""
-        self.run_script("add_revoked", ttl, max_records, "[]")
-        return [task_id.decode() for task_id in self._read_sorted_set(self.keys.revoked)]
+    def get_revoked(self) -> list[str]:
+        """Return the task ids whose revoke has not expired."""
+        members = dict(self.scan_items("ZSCAN", self.keys.revoked)).items()
+        return [each.decode() for each, expires_at in members if float(expires_at) > time.time()]
 
     def publish_events(self, events: Iterable[tuple[str, str]]) -> None:
         """Publish (channel, message) pairs with Pub/Sub, without waiting for a reply. Channels get the key prefix."""

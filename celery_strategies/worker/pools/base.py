@@ -27,6 +27,7 @@ from celery_strategies.consumer.slot import FINAL_ACK_TIMEOUT
 from celery_strategies.execution import coroutines
 from celery_strategies.execution.delivery import TimeLimits
 from celery_strategies.execution.events import SharedClock
+from celery_strategies.execution.failures import get_private_tasks
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.runner import TaskRunner
 from celery_strategies.ipc.table import Phase
@@ -86,6 +87,7 @@ class SlotPool(BasePool, Generic[Handle]):
             target_slots=self.limit,
             pool=self.settings.pool,
             task_names=tuple(self.app.tasks),
+            private_tasks=get_private_tasks(self.app),
         )
         self.table = self.context.table
         self.table.worker.starting = True

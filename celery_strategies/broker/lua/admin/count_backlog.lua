@@ -5,10 +5,10 @@
 -- Safe to repeat: it changes nothing.
 local budget = require('budget')
 local commands = require('commands')
+local ids = require('ids')
 local keys = require('keys')
 local messages = require_lazily('messages')
 local queues = require_lazily('queues')
-local scheduled = require_lazily('scheduled')
 local subqueues = require_lazily('subqueues')
 
 local call = commands.call
@@ -32,24 +32,13 @@ for priority = 0, constants.LAST_PRIORITY do
   queued = queued + subqueues.count_tenant(queue, priority, tenant)
 end
 local options = { tenant_header = (queues.get_options(queue) or {}).tenant_header or default_header }
--- JSON does not escape these characters.
-local fragment = tenant:match('^[%w_.:-]*')
-local header_text = '"' .. options.tenant_header .. '": "' .. tenant .. '"'
-
--- Return whether a message is the tenant's. Decoding takes ten times as long as searching, and is rarely needed: inside
--- a JSON string, such as the arguments, the quotes of `header_text` would be escaped.
-local function is_own(message)
-  return message:find(fragment, 1, true)
-    and (fragment == tenant and message:find(header_text, 1, true) or messages.read_headers(message, options) == tenant)
-end
-
 for priority in priorities:gmatch('%d') do
   for first = 0, lengths[priority] - 1, READ_SIZE do
     if read >= MAX_READ or not budget.has_remaining() then
       break
     end
     for _, message in ipairs(redis.call('LRANGE', keys.kombu_list(queue, priority), first, first + READ_SIZE - 1)) do
-      if is_own(message) then
+      if messages.read_headers(messages.decode(message), options) == tenant then
         queued = queued + 1
       end
       read = read + 1
@@ -57,4 +46,5 @@ for priority in priorities:gmatch('%d') do
     end
   end
 end
-return { queued, scheduled.count(queue, tenant), unsorted - read }
+local prefix = ids.tenant_index(tenant, models.RecordState.SCHEDULED)
+return { queued, call('ZLEXCOUNT', keys.by_tenant(queue), '[' .. prefix, '(' .. prefix .. '\255'), unsorted - read }

@@ -1,96 +1,96 @@
--- Remove jobs from a queue, and enqueue their replacements. A job that is no longer where the caller saw it is skipped.
--- ARGV: prefix, queue, 1 to search whole lists (else 0), then for each job (see Edit in editing.py): source ('kombu',
---   'due', 'scanned', 'jobs', 'scheduled' or 'failed'), priority, subqueue, the list's or set's member or the stream's
---   entry id, replacement (empty to delete), destination queue (empty to run the job now), destination priority
--- Returns: the number of jobs removed
+-- Remove jobs, and enqueue their replacements. A job that has changed since the caller read it is skipped.
+-- ARGV: prefix, then for each job (see Edit in editing.py): queue, priority, reference (empty for a job in Kombu's
+--   list), what the caller has seen (the record's state or digest, or else the message), replacement (empty to delete),
+--   destination queue (empty to run the job now), destination priority
+-- Returns: for each job, 1 if it was removed, else 0
 -- Safe to repeat: the second call finds none of the jobs.
 local classifier = require('classifier')
 local commands = require('commands')
-local failed_jobs = require('failed_jobs')
+local finished = require('finished')
 local ids = require('ids')
+local jobs = require('jobs')
 local keys = require('keys')
 local limits = require('limits')
-local lookups = require('lookups')
 local messages = require('messages')
 local queues = require('queues')
-local scheduled = require('scheduled')
 local subqueues = require('subqueues')
 local unique = require('unique')
 
 local call = commands.call
 
-local queue, at_any_depth = ARGV[2], ARGV[3] == '1'
 local ARGUMENTS_PER_JOB = 7
 
--- Remove a message from a list, and return whether it was there. Unless it is near the front, search from the back.
-local function remove_from_list(key, message)
-  local position = commands.call_list('LPOS', key, message, 'RANK', -1, 'MAXLEN', constants.MAX_LREM_DEPTH)
-  return (position or at_any_depth) and commands.call_list('LREM', key, position and -1 or 1, message) == 1
+-- Take a job from its place, and return its record, or nil if it has changed. The second result is true if the job had
+-- stopped its ordered sequence.
+local function take(queue, priority, ref, seen)
+  if ref == '' then
+    local is_removed = commands.call_list('LREM', keys.kombu_list(queue, priority), -1, seen) == 1
+    return is_removed and jobs.create(queue, priority, seen, messages.decode(seen)) or nil
+  end
+  local job = jobs.get(ref)
+  if not job or seen ~= job.state and seen ~= jobs.get_digest(job) then
+    return nil
+  elseif job.state == models.RecordState.QUEUED then
+    subqueues.remove(job)
+  elseif job.state == models.RecordState.SCHEDULED then
+    jobs.unfile(job)
+  elseif job.state == models.RecordState.OUTBOX then
+    call('LREM', keys.outbox, 1, ref)
+  else
+    return job, finished.unlist(job)
+  end
+  return job
 end
 
--- Remove a job from where it is stored, and return whether it was there. The caller must delete an emptied subqueue.
--- For a failed job that has stopped its ordered sequence, the second result is the sequence's tenant.
-local function remove(source, priority, subqueue, member, is_replaced)
-  if source == 'failed' then
-    local record, has_stopped = failed_jobs.remove(queue, member, is_replaced)
-    return record ~= nil, has_stopped and record.stops
-  elseif source == 'scheduled' then
-    return scheduled.remove(queue, member)
-  elseif source == 'kombu' then
-    return remove_from_list(keys.kombu_list(queue, priority), member)
-  end
-  local due, scanned, jobs = subqueues.get_lists(queue, priority, subqueue)
-  local is_removed = remove_from_list(({ due = due, scanned = scanned, jobs = jobs })[source], member)
-  subqueues.adjust_size(queue, is_removed and -1 or 0, priority, subqueue)
-  return is_removed
-end
-
--- Make a job that waited for its ETA available. The delayed first job of an ordered sequence stays first.
-local function run_now(priority, subqueue, message)
-  local key, hash = unique.find(unique.get_trailer(message))
-  if key then
-    call('HDEL', hash, 'due_at', 'list')
-  end
-  local tenant, throttled_by = ids.parse_subqueue(subqueue)
-  local options = queues.get_options(queue) or {}
-  local own_tenant, _, retried_in = messages.read_headers(message, options)
-  if throttled_by and ids.parse_limit(throttled_by) == 'retry' then
-    subqueues.push(queue, priority, tenant, message, { front = true, due = true })
-  elseif retried_in == ids.sequence(queue, priority, own_tenant) and queues.keeps_order(options, own_tenant) then
-    -- No worker has fetched the retry yet, to make it block its sequence.
-    subqueues.push(queue, priority, own_tenant, message, { front = true, due = true })
+-- Make a job that has waited for its ETA in a subqueue, if any, available. The first job of an ordered sequence stays
+-- first, whether a worker has made it block the sequence or not.
+local function run_now(job, envelope, subqueue)
+  unique.clear_delay(job)
+  local _, throttled_by = ids.parse_subqueue(subqueue)
+  local options = queues.get_options(job.queue) or {}
+  local tenant, _, retried_in = messages.read_headers(envelope, options)
+  local is_retry = retried_in == ids.sequence(job.queue, job.priority, tenant) and queues.keeps_order(options, tenant)
+  if is_retry or throttled_by and ids.parse_limit(throttled_by) == 'retry' then
+    subqueues.push(job, tenant, { front = true, due = true })
   else
     -- A queue without consumers may have stock workers, which see only Kombu's lists.
-    classifier.enqueue_due(queue, priority, message, call('EXISTS', keys.consumers(queue)) == 0)
+    classifier.enqueue_due(job, call('EXISTS', keys.consumers(job.queue)) == 0)
   end
 end
 
-lookups.note_edit()
-local removed = 0
-for i = 4, #ARGV, ARGUMENTS_PER_JOB do
-  local source, priority, subqueue, member, replacement, destination, destination_priority =
-    unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)
-  local is_removed, stopped_tenant = remove(source, priority, subqueue, member, replacement ~= '')
-  if is_removed then
-    removed = removed + 1
+-- Enqueue a message in place of a job that was taken from its place.
+local function replace(old, has_stopped, message, destination, priority)
+  local envelope, tenant = messages.decode(message), ids.parse_subqueue(old.subqueue)
+  local job = jobs.create(destination ~= '' and destination or old.queue, priority, message, envelope)
+  job.subqueue, job.unsorted = tenant, old.unsorted
+  if destination == '' then
+    run_now(job, envelope, old.subqueue)
+  elseif has_stopped and (queues.get_options(job.queue) or {}).stop_at_failure then
+    -- As a retry that is due, the job blocks its sequence in all priorities until it is fetched.
+    subqueues.push(job, ids.throttled_subqueue(tenant, ids.retry_limit(job.queue, priority, tenant)), {})
+  elseif not unique.reschedule(job) then
+    subqueues.push_to_kombu(job, message)
+  end
+  queues.enable_subqueues(job.queue) -- Commands list the queues that have options.
+end
+
+local results = {}
+for i = 2, #ARGV, ARGUMENTS_PER_JOB do
+  local queue, priority, ref, seen, replacement, destination, new_priority = unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)
+  local job, has_stopped = take(queue, priority, ref, seen)
+  results[#results + 1] = job and 1 or 0
+  if job then
+    jobs.delete(job.ref)
     if replacement == '' then
-      unique.release(source ~= 'failed' and unique.get_trailer(member) or nil)
-      unique.on_deleted(unique.get_trailer(member))
-    elseif destination == '' then
-      run_now(priority, subqueue, replacement)
-    elseif stopped_tenant and (queues.get_options(queue) or {}).stop_at_failure then
-      -- As a retry that is due, the job blocks its sequence in all priorities until it is fetched.
-      local limit_id = ids.retry_limit(queue, destination_priority, stopped_tenant)
-      subqueues.push(queue, destination_priority, ids.throttled_subqueue(stopped_tenant, limit_id), replacement, {})
+      unique.release(job.unique)
+      unique.on_deleted(job.unique)
     else
-      subqueues.push_to_kombu(destination, destination_priority, replacement)
-      queues.enable_subqueues(destination) -- Commands list the queues that have options.
+      replace(job, has_stopped, replacement, destination, new_priority)
     end
-    local is_subqueue = source == 'due' or source == 'scanned' or source == 'jobs'
-    if is_subqueue and subqueues.get_length(queue, priority, subqueue) == 0 then
-      subqueues.delete(queue, priority, subqueue)
+    if job.state == models.RecordState.QUEUED then
+      subqueues.unlist_if_empty(job.queue, job.priority, job.subqueue)
     end
   end
 end
 limits.finish()
-return removed
+return results

@@ -1,9 +1,9 @@
--- Move a batch of classified and scheduled messages back to Kombu's lists for stock workers: throttled and paused jobs
+-- Move a batch of classified and scheduled jobs back to Kombu's lists for stock workers: throttled and paused jobs
 -- first, since they are the oldest, and the others in fair share order.
 -- The caller first removes the tenant header and the limits from the queue's options.
 -- When all are moved, free their unique keys, which a stock worker may not do.
 -- ARGV: prefix, queue, batch size
--- Returns: {messages moved, keys freed}, or nil if a strategies worker still consumes the queue
+-- Returns: {jobs moved, keys freed}, or nil if a strategies worker still consumes the queue
 -- Errors: WRONGTYPE if a foreign key has the name of one of Kombu's lists
 -- Safe to repeat: call it until both numbers are 0.
 local budget = require('budget')
@@ -11,7 +11,6 @@ local commands = require('commands')
 local fair_share = require('fair_share')
 local keys = require('keys')
 local limits = require('limits')
-local lookups = require('lookups')
 local scheduled = require('scheduled')
 local subqueues = require('subqueues')
 local unique = require('unique')
@@ -41,28 +40,22 @@ local function select_subqueue(priority)
   return turn.tenant
 end
 
-lookups.note_edit()
+call('HSET', keys.state(queue), 'rolled_back', 1) -- A stopping worker may still put jobs back.
 for priority = 0, constants.LAST_PRIORITY do
   for _ = moved + 1, batch_size do
     local subqueue = budget.has_remaining() and select_subqueue(priority)
     if not subqueue then
       break
     end
-    local message = subqueues.pop(queue, priority, subqueue)
-    if message then
-      subqueues.push_to_kombu(queue, priority, message)
-      budget.spend(message)
+    local job = subqueues.pop(queue, priority, subqueue)
+    if job then
+      subqueues.return_to_kombu(job)
       moved = moved + 1
     end
-    if subqueues.get_length(queue, priority, subqueue) == 0 then
-      subqueues.delete(queue, priority, subqueue)
-    end
+    subqueues.unlist_if_empty(queue, priority, subqueue)
   end
 end
 limits.finish()
-moved = moved
-  + scheduled.drain(queue, math.huge, batch_size - moved, function(priority, message)
-    subqueues.push_to_kombu(queue, priority, message)
-  end)
-local freed = moved == 0 and unique.release_queued(queue, batch_size, unique.hand_over) or 0
+moved = moved + scheduled.drain(queue, math.huge, batch_size - moved, subqueues.return_to_kombu)
+local freed = moved == 0 and unique.release_queued(queue, batch_size) or 0
 return { moved, freed }

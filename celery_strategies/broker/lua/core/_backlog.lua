@@ -1,32 +1,46 @@
 -- Delete the jobs of a queue that are not running.
 local commands = require('commands')
+local jobs = require('jobs')
 local keys = require('keys')
+local scheduled = require('scheduled')
 local subqueues = require('subqueues')
-
-local call = commands.call
 
 local backlog = {}
 
--- Delete a queue's scheduled messages, Kombu's lists of the `priorities` (a string of digits), and up to `batch_size`
--- subqueues. Returns the number of messages deleted. Subqueues of all priorities count toward the batch.
+-- Delete a job that has left its place.
+local function delete(job)
+  if job.unique then
+    require('unique').on_deleted(job.unique)
+  end
+  jobs.delete(job.ref)
+end
+
+-- Delete Kombu's lists of a queue's `priorities` (a string of digits), and up to `batch_size` of its scheduled jobs and
+-- the jobs in its subqueues. Returns the number of jobs deleted.
 function backlog.delete_batch(queue, priorities, batch_size)
-  local remaining, deleted = batch_size, call('ZCARD', keys.scheduled(queue))
-  call('UNLINK', keys.scheduled(queue), keys.scheduled_counts(queue))
+  local listed, count = 0, scheduled.drain(queue, math.huge, batch_size, delete)
   for priority = 0, constants.LAST_PRIORITY do
-    local list, index = keys.kombu_list(queue, priority), keys.subqueues(queue, priority)
+    local list = keys.kombu_list(queue, priority)
     local length = priorities:find(priority) and commands.call_list('LLEN', list)
     if length then
-      deleted = deleted + length
+      listed = listed + length
       commands.call_list('UNLINK', list)
     end
-    if remaining > 0 then
+    while count < batch_size do
       -- From the end, where the throttled subqueues are: a tenant stays listed while one of them is unblocked.
-      for _, subqueue in ipairs(call('ZREVRANGE', index, 0, remaining - 1)) do
-        deleted, remaining = deleted + subqueues.delete(queue, priority, subqueue), remaining - 1
+      local subqueue = commands.call('ZREVRANGE', keys.subqueues(queue, priority), '0', '0')[1]
+      if not subqueue then
+        break
       end
+      local job = subqueues.pop(queue, priority, subqueue)
+      if job then
+        delete(job)
+      end
+      count = count + 1
+      subqueues.unlist_if_empty(queue, priority, subqueue)
     end
   end
-  return deleted
+  return listed + count
 end
 
 return backlog

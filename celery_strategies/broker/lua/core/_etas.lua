@@ -6,8 +6,8 @@
 local budget = require('budget')
 local commands = require('commands')
 local ids = require('ids')
+local jobs = require('jobs')
 local keys = require('keys')
-local lookups = require('lookups')
 local messages = require('messages')
 local scheduled = require('scheduled')
 local subqueues = require('subqueues')
@@ -34,47 +34,54 @@ local function parse_time(value)
   return microseconds / 1e6 * 1000
 end
 
--- Return the ETA of a message if all that a slot would do now is to schedule it, else nil.
-local function get_eta(message, now_ms)
-  if message:byte(-2) == constants.TRAILER_BYTE then
-    return nil
-  end
-  local headers = messages.get_headers(message)
+-- Return the ETA in an envelope if all that a slot would do now is to schedule the job, else nil.
+local function get_eta(envelope, now_ms)
+  local headers = envelope.headers
   local eta_ms, expires = parse_time(headers.eta), headers.expires or cjson.null
   if not eta_ms or eta_ms <= now_ms or expires ~= cjson.null and (parse_time(expires) or 0) <= now_ms then
     return nil
   end
-  local is_ordered_retry = type(headers[constants.SEQUENCE_HEADER]) == 'string'
-  if is_ordered_retry or type(headers.id) ~= 'string' or commands.call('ZSCORE', keys.revoked, headers.id) then
+  local is_special = type(headers[constants.SEQUENCE_HEADER]) == 'string' or envelope[constants.UNIQUE_FIELD]
+  if is_special or type(headers.id) ~= 'string' or commands.call('ZSCORE', keys.revoked, headers.id) then
     return nil
   end
   return eta_ms
 end
 
--- Schedule the messages that are next in the list from which a reserved one has come, as long as their ETA is after
--- `now_ms`. The last message of the list stays, so that no subqueue has to leave the index.
-function etas.schedule_following(reservation, now_ms)
+-- Return the next message in the place from which a reserved job has come, and its record if it has one. Returns nil
+-- for the last job of a subqueue, so that no subqueue has to leave the index.
+local function peek(reservation)
   local queue, priority, subqueue = reservation.queue, reservation.priority, reservation.subqueue
-  if select(2, ids.parse_subqueue(subqueue)) then
+  if not subqueue then
+    return commands.call_list('LINDEX', keys.kombu_list(queue, priority), -1)
+  end
+  local key = keys.jobs(queue, priority, subqueue)
+  local refs = commands.call('ZRANGEBYSCORE', key, constants.DUE_BELOW, '+inf', 'LIMIT', '0', '2')
+  local job = refs[2] and jobs.get(refs[1])
+  return job and not jobs.has_changes(job) and jobs.get_message(job), job
+end
+
+-- Schedule the jobs that follow a reserved one, as long as their ETA is after `now_ms`.
+function etas.schedule_following(reservation, now_ms)
+  if select(2, ids.parse_subqueue(reservation.subqueue)) then
     return -- Throttled jobs have passed their ETA.
   end
-  local list = subqueue and subqueues.get_front_list(queue, priority, subqueue) or keys.kombu_list(queue, priority)
-  for number = 1, math.min(BATCH_SIZE, (commands.call_list('LLEN', list) or 0) - 1) do
-    local message = budget.has_remaining() and redis.call('LINDEX', list, -1)
-    local eta_ms = message and get_eta(message, now_ms)
+  for _ = 1, BATCH_SIZE do
+    local message, job = peek(reservation)
+    local envelope = message and budget.has_remaining() and messages.decode(message)
+    local eta_ms = envelope and get_eta(envelope, now_ms)
     if not eta_ms then
       return
     end
     budget.spend(message)
-    -- The number keeps equal ETAs in their order.
-    scheduled.add(
-      { queue = queue, priority = priority, subqueue = subqueue, tag = ('%s+%03d'):format(reservation.tag, number) },
-      message,
-      eta_ms
-    )
-    lookups.note_move(message)
-    redis.call('LTRIM', list, 0, -2)
-    subqueues.adjust_size(queue, subqueue and -1 or 0)
+    if job then
+      subqueues.remove(job)
+    else
+      job = jobs.create(reservation.queue, reservation.priority, message, envelope)
+      job.unsorted = true
+      redis.call('LTRIM', keys.kombu_list(job.queue, job.priority), 0, -2)
+    end
+    scheduled.add(job, eta_ms)
   end
 end
 

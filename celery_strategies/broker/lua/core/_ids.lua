@@ -98,4 +98,20 @@ function ids.broadcast_queue(worker_id)
   return constants.BROADCAST_PREFIX .. worker_id
 end
 
+-- Return the id of the worker to which a broadcast queue belongs, or nil for any other queue.
+function ids.parse_broadcast_queue(queue)
+  return queue:match('^' .. constants.BROADCAST_PREFIX .. '(.*)$')
+end
+
+-- Return what a failed job is called as the cause of a stopped sequence. The only other cause is a delivery tag.
+function ids.failure(ref)
+  return constants.ID_SEPARATOR .. ref
+end
+
+-- Return what the members of a queue's `by_tenant` begin with that are a tenant's 'throttled' subqueues, or its
+-- 'scheduled', 'failed' or 'succeeded' jobs. Jobs whose tenant was not read are under ALL_TENANTS.
+function ids.tenant_index(tenant, kind)
+  return tenant .. '\0' .. kind .. '\0'
+end
+
 return ids

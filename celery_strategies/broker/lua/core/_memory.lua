@@ -8,6 +8,12 @@ function memory.read()
   return tonumber(info:match('\nused_memory:(%d+)')), tonumber(info:match('\nmaxmemory:(%d+)'))
 end
 
+-- Return whether Redis refuses writes from outside scripts, for lack of memory.
+function memory.is_full()
+  local used, maxmemory = memory.read()
+  return used and (maxmemory or 0) > 0 and used >= maxmemory
+end
+
 -- Return how many records of a size in bytes fit into a share of `maxmemory`, but at least `min` and at most `max`.
 function memory.count_fitting(share, record_bytes, min, max)
   local _, maxmemory = memory.read()

@@ -124,6 +124,11 @@ function queues.enable_limits(queue)
   return options
 end
 
+-- Return whether a queue was handed to stock workers, and none of ours has consumed it since.
+function queues.is_rolled_back(queue)
+  return call('HEXISTS', keys.state(queue), 'rolled_back') == 1
+end
+
 -- Wake an idle worker, whose fetch wakes the next one. A push to one of Kombu's lists needs none: those are watched.
 function queues.wake_worker(queue)
   markers.set(queue, models.Marker.JOB)

@@ -1,15 +1,16 @@
--- A reservation records the one message that a slot holds. It is a JSON object in the worker's hash, under the slot's
+-- A reservation records the one job that a slot holds. It is a JSON object in the worker's hash, under the slot's
 -- index:
 --   tag, queue, priority
---   subqueue       where the message waited; absent if it came straight from Kombu's list
+--   job            the reference to its record
+--   subqueue       where the job waited; absent if it came straight from Kombu's list
 --   limits         ids of the limits that count the job as running
 --   admitted       true once the job has acquired its task limits
 --   limit_expiry   for limits with a duration: the time (ms) at which the job stops counting
 --   costs          for limits with a cost: the units that the start has used up
---   unique         the trailer of a message that holds a unique key
+--   unique         the job's claim to a unique key
 --   share_by_time  true if the tenant is charged for the job's run time
 --   fencing_token  set if the queue has a single active consumer
---   due            true if the message came from its subqueue's list of due jobs
+--   due            true if the job was among the due jobs of its subqueue
 --   out_of_turn    true if the job started out of turn; see fair_share.take_turn()
 --   stride, weight the virtual time that the fetch charged the tenant, and the tenant's weight header
 --   ordered        true if the job is the first of an ordered sequence
@@ -18,10 +19,10 @@
 --   has_state      true if the job would resume, and not start over; see _permits.lua
 --   charged_at     when the job has last used a turn to keep its slot (ms); see _preemption.lua
 --   suspect, isolated   see admit_suspect.lua
---   digest         of a suspect's message, which names its crash count
--- The message itself is in Kombu's `unacked` hash, in Kombu's format, so that stock workers can restore it.
+-- Until the job is acked early, the worker's hash also has a field that is named by the delivery tag.
 local clock = require('clock')
 local commands = require('commands')
+local jobs = require('jobs')
 local keys = require('keys')
 
 local call = commands.call
@@ -102,57 +103,37 @@ function reservations.plan_refresh(reservation)
   end
 end
 
--- Return the text that follows the message in Kombu's `unacked` record, the JSON array [message, exchange, queue].
-local function record_suffix(queue)
-  return ',"",' .. cjson.encode(queue) .. ']'
-end
-
--- Add the message of a new reservation to Kombu's `unacked` hash and index. Any Kombu client restores a message when
--- its visibility timeout has passed. That timeout begins after `visibility_seconds`, which outlast the worker's lease.
-function reservations.store_message(reservation, message, visibility_seconds)
-  redis.call('HSET', keys.unacked, reservation.tag, '[' .. message .. record_suffix(reservation.queue))
-  -- Whole seconds, because parsing a fractional score takes Redis longer than the rest of the command.
-  redis.call('ZADD', keys.unacked_index, ('%d'):format(clock.now_seconds + visibility_seconds), reservation.tag)
-end
-
--- Overwrite the message of a reservation. The caller must check that a stock worker has not restored it.
-function reservations.replace_message(reservation, message)
-  redis.call('HSET', keys.unacked, reservation.tag, '[' .. message .. record_suffix(reservation.queue))
-end
-
--- Restart the visibility timeout after which stock workers would restore a reserved message, unless it is acked.
-function reservations.extend_visibility(tag, visibility_seconds)
-  -- A foreign key stops fetches, which log it. It must not also stop the sidecar's other work.
-  redis.pcall('ZADD', keys.unacked_index, 'XX', clock.now_seconds + visibility_seconds, tag)
-end
-
--- Return whether a reserved job was acked early, which removes it from Kombu's index. Also true for any other tag that
--- is not in the index, such as that of a message which a stock worker has restored.
+-- Return whether a reserved job was acked early.
 function reservations.is_acked(tag)
-  return not redis.call('ZSCORE', keys.unacked_index, tag)
+  return call('HEXISTS', keys.worker((reservations.parse_tag(tag))), tag) == 0
 end
 
--- Return a reservation's message byte for byte, or false if a stock worker has restored it.
-function reservations.get_message(reservation)
-  redis.call('ZCARD', keys.unacked_index) -- If a foreign key is in the way, fail before the message is copied anywhere.
-  local record = redis.call('HGET', keys.unacked, reservation.tag)
-  return record and record:sub(2, -#record_suffix(reservation.queue) - 1)
+-- Return the record of a reserved job, or nil if the job was deleted from outside.
+function reservations.get_job(reservation)
+  local job = jobs.resolve(reservation.job, reservation.queue, reservation.priority)
+  if job and (job.tag or reservation.tag) == reservation.tag then
+    job.tag, job.subqueue = reservation.tag, reservation.subqueue
+    return job
+  end
 end
 
--- Delete what Redis keeps about a reserved job that has ended for good: its unique key and its crash count.
-function reservations.forget_job(reservation)
+-- Delete a reserved job that has ended for good, and free its unique key. If its `stats_entry` says that it has
+-- succeeded, keep it if the field `keep_succeeded` of its worker is above 0. The caller may pass that field.
+function reservations.end_job(reservation, stats_entry, keep_succeeded)
   if reservation.unique then
     require('unique').finish(reservation)
   end
-  if reservation.digest then
-    call('DEL', keys.crashes(reservation.digest))
+  local worker_id = not keep_succeeded and reservations.parse_tag(reservation.tag)
+  keep_succeeded = keep_succeeded or call('HGET', keys.worker(worker_id), 'keep_succeeded') or '0'
+  local is_kept = keep_succeeded ~= '0' and stats_entry:find('^%d+ succeeded:')
+  local job = is_kept
+    and not require('ids').parse_broadcast_queue(reservation.queue)
+    and reservations.get_job(reservation)
+  if job then
+    require('finished').add_success(job)
+  else
+    jobs.delete(reservation.job)
   end
-end
-
--- Remove a message from Kombu's `unacked` hash and index.
-function reservations.delete_message(tag)
-  redis.call('HDEL', keys.unacked, tag)
-  redis.call('ZREM', keys.unacked_index, tag)
 end
 
 return reservations

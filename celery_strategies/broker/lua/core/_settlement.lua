@@ -1,8 +1,9 @@
--- End reservations, and return their messages to the queue. A script first stores the message in its new position, and
+-- End reservations, and return their jobs to the queue. A script first gives the job its new place or ends it, and
 -- then calls release().
 local call = require('commands').call
 local fair_share = require('fair_share')
 local ids = require('ids')
+local jobs = require('jobs')
 local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
@@ -43,7 +44,7 @@ local function release_holds(reservation, started)
   end
 end
 
--- Delete a reservation and its message, and release its limits and its hold on a single-active queue. A job that has
+-- Delete a reservation, and release its limits and its hold on a single-active queue. A job that has
 -- not `started` is refunded to its rate limits and to its tenant's share (but see UNSTARTED_JOBS_PER_TURN). A started
 -- job is charged for its run time if the queue shares by time. The caller must call limits.finish() to unblock waiters.
 function settlement.release(reservation, started)
@@ -51,8 +52,7 @@ function settlement.release(reservation, started)
   if reservation.unique then
     require('unique').on_settled(reservation)
   end
-  reservations.delete_message(reservation.tag)
-  call('HDEL', keys.worker(worker_id), slot)
+  call('HDEL', keys.worker(worker_id), slot, reservation.tag)
   release_holds(reservation, started)
   if reservation.detached and reservation.ordered then
     local tenant = ids.parse_subqueue(reservation.subqueue)
@@ -60,7 +60,7 @@ function settlement.release(reservation, started)
   end
 end
 
--- Release everything that a started job holds, including its unique key, but keep the reservation and the message. The
+-- Release everything that a started job holds, including its unique key, but keep the reservation and the record. The
 -- job then holds up no other, and its slot can still record the outcome. Only a sequence that stops at a failure waits
 -- for that outcome. The caller must call limits.finish().
 function settlement.detach(reservation)
@@ -73,66 +73,75 @@ function settlement.detach(reservation)
   end
   reservations.save({
     tag = reservation.tag,
+    job = reservation.job,
     queue = reservation.queue,
     priority = reservation.priority,
     subqueue = reservation.subqueue,
     unique = reservation.unique,
-    digest = reservation.digest,
     checkpoint = reservation.checkpoint,
     ordered = is_awaited,
     detached = true,
   })
 end
 
--- Add a reserved message to its tenant's throttled subqueue for a limit: at the front if it came from there. The caller
+-- Add a reserved job to its tenant's throttled subqueue for a limit: at the front if it came from there. The caller
 -- must still release the reservation.
-function settlement.throttle(reservation, message, limit_id)
+function settlement.throttle(reservation, job, limit_id)
   local subqueue = ids.throttled_subqueue(ids.parse_subqueue(reservation.subqueue), limit_id)
   local placement = { front = subqueue == reservation.subqueue, due = reservation.due, weight = reservation.weight }
-  subqueues.push(reservation.queue, reservation.priority, subqueue, message, placement)
+  subqueues.push(job, subqueue, placement)
 end
 
--- Make a reserved message the first that waits for a limit, in its queue and priority. The caller must still release
--- the reservation.
-function settlement.throttle_first(reservation, message, limit_id)
-  local queue, priority = reservation.queue, reservation.priority
+-- Make a reserved job the first that waits for a limit, in its queue and priority. The caller must still release the
+-- reservation.
+function settlement.throttle_first(reservation, job, limit_id)
+  if queues.is_rolled_back(job.queue) then
+    return subqueues.return_to_kombu(job, true)
+  end
   local subqueue = ids.throttled_subqueue(ids.parse_subqueue(reservation.subqueue), limit_id)
-  subqueues.push(queue, priority, subqueue, message, { front = true, due = true, weight = reservation.weight })
-  wait_lists.move_to_front(queue, priority, subqueue)
+  subqueues.push(job, subqueue, { front = true, due = true, weight = reservation.weight })
+  wait_lists.move_to_front(job.queue, job.priority, subqueue)
 end
 
 -- If a reserved job has stopped halfway and has permits, let it wait with them before its tenant's backlog, at least
 -- until `until_ms` if that is given. Returns whether it has. The caller must still release the reservation.
-function settlement.suspend(reservation, message, until_ms)
-  local subqueue = reservation.has_state and require('permits').keep(reservation)
+function settlement.suspend(reservation, job, until_ms)
+  local may_wait = reservation.has_state and not queues.is_rolled_back(job.queue)
+  local subqueue = may_wait and require('permits').keep(reservation)
   if subqueue then
     if until_ms then
       require('limit_rules').pause(select(2, ids.parse_subqueue(subqueue)), until_ms)
     end
-    local placement = { due = true, weight = reservation.weight }
-    subqueues.push(reservation.queue, reservation.priority, subqueue, message, placement)
+    subqueues.push(job, subqueue, { due = true, weight = reservation.weight })
   end
   return subqueue and true
 end
 
--- Put a reserved message before the backlog of its tenant and priority. Unless `keep_charge` is set, refund the
--- tenant's turn. The caller must still release the reservation.
-function settlement.requeue_front(reservation, message, keep_charge)
-  if settlement.suspend(reservation, message) then
+-- Return whether a job that came straight from Kombu's list returns there, where stock workers and LLEN see it. An
+-- ordered job does not, because the next one could start while it is in the outbox.
+local function returns_to_kombu(reservation, options)
+  return not (reservation.subqueue or reservation.ordered or options.tenant_header)
+    and not ids.parse_broadcast_queue(reservation.queue)
+    and not fair_share.get_score(reservation.queue, reservation.priority, ids.NO_TENANT)
+end
+
+-- Put a reserved job before the backlog of its tenant and priority. Unless `keep_charge` is set, refund the tenant's
+-- turn. The caller must still release the reservation.
+function settlement.requeue_front(reservation, job, keep_charge)
+  if settlement.suspend(reservation, job) then
     return
   end
-  local queue, priority, subqueue = reservation.queue, reservation.priority, reservation.subqueue
-  local options = queues.get_options(queue) or {}
-  if not subqueue and (options.tenant_header or fair_share.get_score(queue, priority, ids.NO_TENANT)) then
-    -- The job came from Kombu's list, but the backlog is in subqueues by now.
-    subqueue = require('messages').read_headers(message, options)
+  local options = queues.get_options(job.queue) or {}
+  if returns_to_kombu(reservation, options) or queues.is_rolled_back(job.queue) then
+    return subqueues.return_to_kombu(job, true)
   end
+  local subqueue = reservation.subqueue
   if not subqueue then
-    subqueues.push_to_kombu(queue, priority, message, true)
-    return
+    local messages = require('messages')
+    subqueue = messages.read_headers(messages.decode(jobs.get_message(job)), options)
   end
-  subqueues.push(queue, priority, subqueue, message, { front = true, due = true, weight = reservation.weight })
-  fair_share.mark_activated(queue)
+  subqueues.push(job, subqueue, { front = true, due = true, weight = reservation.weight })
+  fair_share.mark_activated(job.queue)
   if reservation.stride and not keep_charge then
     refund_turn(reservation)
   end

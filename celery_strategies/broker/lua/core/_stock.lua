@@ -10,10 +10,9 @@ local stock = {}
 -- Celery's default worker_prefetch_multiplier, as a percentage of the slots.
 local PREFETCH_PERCENT = 400
 
--- Return whether a stock worker holds a job of any queue. Our own reservations come last in Kombu's index.
+-- Return whether a stock worker holds a job of any queue.
 function stock.is_working()
-  local tag = redis.pcall('ZRANGE', keys.unacked_index, '0', '0')[1]
-  return tag and not require('reservations').parse_tag(tag)
+  return redis.call('EXISTS', keys.unacked_index) == 1
 end
 
 -- Return whether more jobs of a queue must stay in Kombu's lists, given the `count` of those that are set aside.

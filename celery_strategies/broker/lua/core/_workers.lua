@@ -70,6 +70,7 @@ function workers.set_queues(worker_id, queue_names, consumer_priority, slot_coun
     consumed[queue] = true
     local is_new = call('ZADD', keys.consumers(queue), 'CH', consumer_priority, worker_id) == 1
     if is_new then
+      call('HDEL', keys.state(queue), 'rolled_back')
       require('queues').request_timer_review(queue)
     end
     if is_new or is_resized then

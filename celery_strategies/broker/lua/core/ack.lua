@@ -1,4 +1,4 @@
--- End a reservation and delete its message, without fetching another.
+-- End a reservation and delete its job, without fetching another.
 -- ARGV: prefix, delivery tag, started (0 for a job that was discarded as revoked or expired, which is refunded),
 --   stats entry (optional; see _stats.lua)
 -- Returns: 1, or 0 if the reservation had ended
@@ -12,7 +12,7 @@ local reservation = reservations.find(ARGV[2])
 if not reservation then
   return 0
 end
-reservations.forget_job(reservation)
+reservations.end_job(reservation, ARGV[4])
 settlement.release(reservation, ARGV[3] == '1')
 stats.record(reservation.queue, ARGV[4], reservation.subqueue)
 limits.finish()

@@ -1,11 +1,12 @@
--- Ack a slot's previous message and reserve its next one.
+-- Ack a slot's previous job and reserve its next one.
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key `nothing`
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the stats entry of the acked
 --   job (optional; see _stats.lua), 1 if priorities count across queues, the queue for whose marker the slot was woken
 --   (optional), the queue for which the slot's last job has yielded (optional), then for each queue in rank order:
 --   name, priorities (digits, such as '0369')
 -- Returns: {job, milliseconds until the first timer that the call has set}. The job is {delivery tag, queue, message,
---   fencing token, subqueue, sequence id, paused tasks, 1 if any task id is revoked}, or nil if no job may run.
+--   fencing token, subqueue, sequence id, paused tasks, reference, the record if it has changes to the message}, or nil
+--   if no job may run.
 -- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher call number;
 --   INVALID if _strategies.lua has no such strategy
 -- Safe to repeat: a reservation that the call does not ack is returned again, without its message if acked early.
@@ -14,6 +15,7 @@
 -- functions, loading them takes as long as a whole fetch from a plain queue.
 local clock = require('clock')
 local commands = require('commands')
+local jobs = require('jobs')
 local keys = require('keys')
 local reservations = require('reservations')
 
@@ -34,8 +36,8 @@ end
 local worker_key, call_field = keys.worker(worker_id), slot .. ':call_number'
 local takes_turns = strategy == 'least_busy' or strategy == 'round_robin' and across_queues == '1'
 local turn_field = takes_turns and 'turns' or 'round_robin'
-local held, last_call, registered, last_turn, standby, visibility_seconds =
-  unpack(call('HMGET', worker_key, slot, call_field, 'registered', turn_field, 'standby', 'visibility_seconds'))
+local held, last_call, registered, last_turn, standby, keep_succeeded =
+  unpack(call('HMGET', worker_key, slot, call_field, 'registered', turn_field, 'standby', 'keep_succeeded'))
 if not registered then
   return redis.error_reply('UNKNOWN worker: it must send a heartbeat first')
 elseif tonumber(call_number) < tonumber(last_call or 0) then
@@ -43,25 +45,18 @@ elseif tonumber(call_number) < tonumber(last_call or 0) then
 end
 
 -- Return the job of the script's reply. Absent values are false, because nil would truncate the array.
-local function describe_job(reservation, message)
+local function describe_job(reservation, message, record)
   local fencing_token, subqueue = reservation.fencing_token or false, reservation.subqueue or false
   local sequence_id = false
   if reservation.ordered then
     local ids = require('ids')
     sequence_id = ids.sequence(reservation.queue, reservation.priority, (ids.parse_subqueue(reservation.subqueue)))
   end
-  local paused_tasks, has_revokes = {}, 0
-  if redis.call('EXISTS', keys.paused_tasks, keys.revoked, keys.lookups) > 0 then
-    if message then
-      require('lookups').note_move(message)
-    end
-    paused_tasks, has_revokes = call('ZRANGE', keys.paused_tasks, '0', '-1'), math.min(1, call('ZCARD', keys.revoked))
-  end
-  local queue = reservation.queue
-  return { reservation.tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks, has_revokes }
+  local tag, queue, paused_tasks = reservation.tag, reservation.queue, call('ZRANGE', keys.paused_tasks, '0', '-1')
+  return { tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks, reservation.job, record or false }
 end
 
--- Return whether ending a job takes more than deleting its message and lowering its tenant's load.
+-- Return whether ending a job takes more than deleting its record and lowering its tenant's load.
 local function needs_settlement(reservation)
   if reservation.fencing_token or reservation.detached then
     return true
@@ -79,24 +74,19 @@ local previous = commands.decode(held, worker_key)
 if previous and previous.tag ~= acked_tag then
   call('HSET', worker_key, call_field, call_number)
   -- An acked job has started. Its final ack was lost in a failover, or went to another server of a failover list.
-  local message = reservations.get_message(previous)
-  return { describe_job(previous, not reservations.is_acked(previous.tag) and message), false }
-end
-
-if previous then
-  reservations.forget_job(previous)
-end
-if previous and needs_settlement(previous) then
-  require('settlement').release(previous, true)
-  require('limits').unblock_changed()
-else
-  -- Even with nothing to ack: if these keys cannot be written, the call must fail before a message leaves its queue.
-  reservations.delete_message(acked_tag)
-  if previous and previous.limits then
-    require('fair_share').end_job(previous, true)
+  local job = not reservations.is_acked(previous.tag) and reservations.get_job(previous)
+  return { describe_job(previous, job and jobs.get_message(job) or false, job and jobs.save(job)), false }
+elseif previous then
+  reservations.end_job(previous, stats_entry, keep_succeeded)
+  if needs_settlement(previous) then
+    require('settlement').release(previous, true)
+    require('limits').unblock_changed()
+  else
+    call('HDEL', worker_key, previous.tag)
+    if previous.limits then
+      require('fair_share').end_job(previous, true)
+    end
   end
-end
-if previous then
   require('stats').record(previous.queue, stats_entry, previous.subqueue)
 end
 
@@ -141,7 +131,8 @@ local function is_known_empty(position)
 end
 
 -- Pop the next job of the queue at a position, highest priority first. Only the priorities with the indexes `first` to
--- `last` are tried. Returns the message and a partial reservation, or nil if no such job may run.
+-- `last` are tried. Returns a partial reservation and the job's record, or for a job from Kombu's list nil and its
+-- message. Returns nil if no such job may run.
 local function pop_queue(position, first, last)
   local queue, digits, offset = queue_names[position], priorities[position], first_key[position] - 1
   if is_standing_by(queue) or is_known_empty(position) then
@@ -158,7 +149,7 @@ local function pop_queue(position, first, last)
   for i = first, last do
     local message = commands.call_list('RPOP', KEYS[offset + i])
     if message then
-      return message, { priority = digits:sub(i, i) }
+      return { priority = digits:sub(i, i) }, nil, message
     end
   end
 end
@@ -166,9 +157,9 @@ end
 -- Pop a job from the first queue in `order` that has one which may run. Returns its position and what pop_queue() does.
 local function pop_by_queue(order)
   for _, position in ipairs(order) do
-    local message, reservation = pop_queue(position, 1, #priorities[position])
-    if message then
-      return position, message, reservation
+    local reservation, job, message = pop_queue(position, 1, #priorities[position])
+    if reservation then
+      return position, reservation, job, message
     end
   end
 end
@@ -180,9 +171,9 @@ local function pop_by_priority(order)
       local index = not is_known_empty(position) and priorities[position]:find(priority, 1, true)
       local subqueues = index and keys.subqueues(queue_names[position], priority)
       if index and redis.call('EXISTS', KEYS[first_key[position] + index - 1], subqueues) > 0 then
-        local message, reservation = pop_queue(position, index, index)
-        if message then
-          return position, message, reservation
+        local reservation, job, message = pop_queue(position, index, index)
+        if reservation then
+          return position, reservation, job, message
         elseif this_call.has_given_up then
           return nil -- The workers are woken. No lower priority may overtake the tenants that were not reached.
         end
@@ -246,25 +237,30 @@ local function reserve_next()
     -- If another queue took the slot, one job after the other would yield for the same waiting job.
     order = queue == yielded_for and { position, unpack(order) } or order
   end
-  local position, message, reservation = pop(order)
+  local position, reservation, job, message = pop(order)
   if not position then
     return nil
   end
   reservation.queue = queue_names[position]
   reservation.tag = reservation.tag or reservations.build_tag(worker_id, slot)
-  if message:byte(-2) == constants.TRAILER_BYTE then
-    message = require('unique').on_reserved(reservation, message)
+  if not job then
+    job = jobs.create(reservation.queue, reservation.priority, message, require('messages').decode(message))
+    job.unsorted = true
+  end
+  reservation.job, job.state, job.tag = job.ref, models.RecordState.RUNNING, reservation.tag
+  local record = jobs.save(job)
+  if job.unique then
+    require('unique').on_reserved(reservation, job)
   end
   if strategy == 'least_busy' then
     count_as_running(reservation, encoded_options[position])
   end
-  reservations.store_message(reservation, message, tonumber(visibility_seconds) or 0)
   local turn = turns and require('turns').encode(turns, position) or ('%d'):format(position)
-  call('HSET', worker_key, slot, cjson.encode(reservation), call_field, call_number, turn_field, turn)
+  call('HSET', worker_key, slot, cjson.encode(reservation), job.tag, '', call_field, call_number, turn_field, turn)
   if reservation.fencing_token then
     require('locks').acquire(worker_id, reservation)
   end
-  return describe_job(reservation, message), reservation.queue
+  return describe_job(reservation, message or jobs.get_message(job), jobs.has_changes(job) and record), job.queue
 end
 
 -- Return whether the queue at a position has a message in Kombu's lists, or an eligible tenant.

@@ -73,9 +73,8 @@ local function renew_lease(interval_ms)
     joined_at = now
     call('HSET', worker_key, 'joined_at', now)
   end
-  local visibility_seconds = math.ceil((lease_ms + constants.HEARTBEATS_PER_REFRESH * interval_ms) / 1000)
   local times = { 'heartbeat_at', now, 'interval_ms', interval_ms, 'lease_ms', lease_ms, 'grace_until', grace_until }
-  call('HSET', worker_key, 'visibility_seconds', visibility_seconds, unpack(times))
+  call('HSET', worker_key, unpack(times))
   call('ZADD', keys.workers, now + lease_ms, worker_id)
   return now >= grace_until
 end

@@ -1,25 +1,24 @@
--- Do the periodic work for some queues: drop failed jobs that exceed the retention,
+-- Do the periodic work for some queues: drop finished jobs that exceed the retention,
 -- and note since when each queue's next job has been the same.
 -- ARGV: prefix, then for each queue: name, priorities (digits)
 -- Returns: for each queue that is done, in order, for how many milliseconds its next job has not changed. The first
---   queue whose failed jobs could not be trimmed completely, and those after it, are missing.
+--   queue whose finished jobs could not be trimmed completely, and those after it, are missing.
 -- Safe to repeat: the call only records the current state.
 local budget = require('budget')
 local clock = require('clock')
 local commands = require('commands')
-local failed_jobs = require('failed_jobs')
 local fair_share = require('fair_share')
+local finished = require('finished')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
 local retention = require('retention')
-local subqueues = require('subqueues')
 local unique = require('unique')
 
 local call = commands.call
 
--- How many queues of any worker a call checks for failed jobs that are too old, since a queue may have no worker left.
+-- How many queues of any worker a call checks for old finished jobs, since a queue may have no worker left.
 local SAMPLED_QUEUES = 5
 -- How many ended pauses, and expired unique keys of each queue, a call removes.
 local MAX_EXPIRED = 100
@@ -27,15 +26,8 @@ local MAX_EXPIRED = 100
 -- Return the next message of the tenant whose turn it is in a priority, or nil.
 local function peek_subqueues(queue, priority)
   local turn = fair_share.peek(queue, priority)
-  if not turn then
-    return nil
-  end
-  for _, list in ipairs({ subqueues.get_lists(queue, priority, turn.tenant) }) do
-    local message = call('LINDEX', list, -1)
-    if message then
-      return message
-    end
-  end
+  local ref = turn and call('ZRANGE', keys.jobs(queue, priority, turn.tenant), '0', '0')[1]
+  return ref and call('HGET', keys.messages, ref)
 end
 
 -- Return the message that a free slot would probably fetch next, or nil if the queue is empty, paused or at its limit.
@@ -65,7 +57,7 @@ local function observe_next_job(queue, priorities)
     return 0
   end
   budget.spend(message)
-  local fingerprint = redis.sha1hex(message:sub(-constants.FINGERPRINT_BYTES))
+  local fingerprint = redis.sha1hex(message)
   local previous, since = unpack(call('HMGET', state, 'next_job', 'next_job_since'))
   if previous == fingerprint and (tonumber(since) or math.huge) <= clock.now_ms then
     return clock.now_ms - since
@@ -74,7 +66,7 @@ local function observe_next_job(queue, priorities)
   return 0
 end
 
--- Pauses, revokes and debounced calls are in keys without an expiry, which a `volatile-*` policy cannot evict.
+-- Pauses and revokes are in keys without an expiry, which a `volatile-*` policy cannot evict.
 for _, limit_id in ipairs(call('ZRANGEBYSCORE', keys.overrides, '-inf', clock.now_ms, 'LIMIT', 0, MAX_EXPIRED)) do
   require('limit_rules').resume(limit_id)
   call('ZREM', keys.overrides, limit_id)
@@ -82,12 +74,14 @@ end
 limits.finish()
 call('ZREMRANGEBYSCORE', keys.paused_tasks, '-inf', clock.now_ms)
 call('ZREMRANGEBYSCORE', keys.tenant_overrides, '-inf', clock.now_ms)
-call('ZREMRANGEBYSCORE', keys.revoked, '-inf', clock.now_seconds)
+call('ZREMRANGEBYSCORE', keys.revoked, '-inf', clock.now_seconds - constants.REVOKE_GRACE)
 local stalled_ms, has_swept = {}, false
 for i = 2, #ARGV, 2 do
   local queue = ARGV[i]
-  retention.record(queue, 0, 0)
-  if not budget.has_remaining() or not failed_jobs.trim(queue) then
+  for _, kind in ipairs(retention.KINDS) do
+    retention.record(queue, kind, 0)
+  end
+  if not budget.has_remaining() or not finished.trim(queue) then
     break
   end
   call('PEXPIRE', keys.run_times(queue), clock.DAY_MS)
@@ -102,10 +96,12 @@ for i = 2, #ARGV, 2 do
   if options and not next(options) then
     queues.drop_options_if_unused(queue) -- A fetch does so too, but may skip an empty queue.
   end
-  unique.release_queued(queue, MAX_EXPIRED, unique.delete, clock.now_ms)
+  unique.release_queued(queue, MAX_EXPIRED, clock.now_ms)
   table.insert(stalled_ms, observe_next_job(queue, ARGV[i + 1]))
 end
-for _, queue in ipairs(retention.sample_queues(SAMPLED_QUEUES)) do
-  failed_jobs.trim(queue)
+for _, kind in ipairs({ 'succeeded', 'evictable' }) do
+  for _, queue in ipairs(retention.sample_queues(kind, SAMPLED_QUEUES)) do
+    finished.trim(queue)
+  end
 end
 return stalled_ms

@@ -1,6 +1,6 @@
 -- Make jobs available whose ETA has passed, or whose rate limit or pause now allows them.
 -- ARGV: prefix, the worker's time (Unix ms), worker id (optional), queue, ...
--- Returns: milliseconds until the worker must call again, or nil if nothing is scheduled
+-- Returns: {milliseconds until the worker must call again, or nil if nothing is scheduled; 1 if the outbox has jobs}
 -- Safe to repeat: each call promotes the next batch.
 local call = require('commands').call
 local keys = require('keys')
@@ -21,7 +21,7 @@ for first = 4, #ARGV, GROUP_SIZE do
   end
 end
 if #candidates == 0 then
-  return nil -- Before the other modules are loaded, which takes longer than the check.
+  return { false, call('EXISTS', keys.outbox) } -- Before the other modules are loaded, which takes long.
 end
 
 local classifier = require('classifier')
@@ -35,7 +35,7 @@ local workers = require_lazily('workers')
 this_call.caller_promotes = true
 
 local worker_time_ms, worker_id = tonumber(ARGV[2]), ARGV[3]
--- The delay after which to call again if the call had no budget left to read the next ETA.
+-- The delay after which to call again if the call had no budget left for a queue.
 local RECHECK_MS = 500
 -- Plans of two workers that differ by no more than this are for the same time.
 local PLAN_TOLERANCE_MS = 10
@@ -47,12 +47,10 @@ local MAX_PLAN_MS = 1000
 -- How many more messages and timers this call may handle.
 local remaining = 100
 
--- Enqueue a queue's due messages. Returns the milliseconds until the next call is needed, or math.huge if nothing is
+-- Enqueue a queue's due jobs. Returns the milliseconds until the next call is needed, or math.huge if nothing is
 -- scheduled.
-local function promote_messages(queue)
-  local count, next_due_ms = scheduled.drain(queue, worker_time_ms, remaining, function(priority, message, for_kombu)
-    classifier.enqueue_due(queue, priority, message, for_kombu)
-  end)
+local function promote_jobs(queue)
+  local count, next_due_ms = scheduled.drain(queue, worker_time_ms, remaining, classifier.enqueue_due)
   remaining = remaining - count
   return next_due_ms and next_due_ms - worker_time_ms or count > 0 and 0 or RECHECK_MS
 end
@@ -117,25 +115,13 @@ local function plan_call(queue, delay_ms)
   return delay_ms
 end
 
--- Reading a queue's next ETA copies its message, so the queues that have due messages use the byte budget first.
-local delays_ms, not_due = {}, {}
+local delay_ms = math.huge
 for _, queue in ipairs(candidates) do
   if call('EXISTS', keys.timers(queue), keys.scheduled(queue)) > 0 then
-    delays_ms[queue] = fire_timers(queue)
-    if call('ZCOUNT', keys.scheduled(queue), '-inf', worker_time_ms) > 0 then
-      delays_ms[queue] = math.min(delays_ms[queue], promote_messages(queue))
-    else
-      not_due[#not_due + 1] = queue
-    end
+    local timer_delay_ms = fire_timers(queue)
+    delay_ms = math.min(delay_ms, plan_call(queue, math.min(timer_delay_ms, promote_jobs(queue))))
   end
-end
-for _, queue in ipairs(not_due) do
-  delays_ms[queue] = math.min(delays_ms[queue], promote_messages(queue))
-end
-local delay_ms = math.huge
-for queue, queue_delay_ms in pairs(delays_ms) do
-  delay_ms = math.min(delay_ms, plan_call(queue, queue_delay_ms))
 end
 limits.finish()
 delay_ms = remaining <= 0 and 0 or delay_ms
-return delay_ms < math.huge and math.max(0, math.ceil(delay_ms)) or nil
+return { delay_ms < math.huge and math.max(0, math.ceil(delay_ms)), call('EXISTS', keys.outbox) }

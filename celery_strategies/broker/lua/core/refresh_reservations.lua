@@ -1,5 +1,5 @@
--- Refresh a batch of one worker's reservations: restart their visibility timeout, stop counting jobs that have exceeded
--- a limit's duration, and count jobs that started before their queue had a limit, or whose entry was lost.
+-- Refresh a batch of one worker's reservations: stop counting jobs that have exceeded a limit's duration, and
+-- count jobs that started before their queue had a limit, or whose entry was lost.
 -- ARGV: prefix, worker id, cursor (0 at first)
 -- Returns: {the next cursor, which is 0 after the last batch; the number of corrections to the running jobs}
 -- Safe to repeat: the result depends only on the reservations and the time.
@@ -49,13 +49,11 @@ local function refresh_limits(reservation)
   return limit_ids
 end
 
-local visibility_seconds = tonumber(call('HGET', worker_key, 'visibility_seconds')) or 0
 if ARGV[3] == '0' then
   call('HDEL', worker_key, 'refresh_at')
 end
 local cursor, fields = unpack(call('HSCAN', worker_key, ARGV[3], 'COUNT', 200))
 for _, reservation in ipairs(reservations.decode_all(worker_id, fields)) do
-  reservations.extend_visibility(reservation.tag, visibility_seconds)
   for _, limit_id in ipairs(refresh_limits(reservation)) do
     if running.add(limit_id, ids.parse_subqueue(reservation.subqueue), reservation.tag) then
       limits.mark_count_changed(limit_id)

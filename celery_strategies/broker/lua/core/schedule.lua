@@ -1,4 +1,4 @@
--- End a reservation and hold its message back for some time. A job that keeps its position in an ordered sequence is
+-- End a reservation and hold its job back for some time. A job that keeps its position in an ordered sequence is
 -- throttled by a paused limit of its own, and so blocks the jobs behind it. A job that waits for its ETA takes a batch
 -- of the following ones with it, if they have an ETA too.
 -- ARGV: prefix, delivery tag, due time (Unix ms on the worker's clock), delay until then (ms), placement
@@ -17,17 +17,18 @@ local reservation, due_ms, delay_ms, placement = reservations.find(ARGV[2]), ARG
 if not reservation then
   return 0
 end
-local message = reservations.get_message(reservation)
+local job = reservations.get_job(reservation)
 local keeps_position, until_ms = placement == models.Placement.KEEP_POSITION, math.ceil(clock.precise_ms + delay_ms)
-if message and keeps_position and settlement.suspend(reservation, message, until_ms) then
-  message = nil
+if job and keeps_position and settlement.suspend(reservation, job, until_ms) then
+  job = nil
 end
-if message and keeps_position and reservation.ordered then
+if job and keeps_position and reservation.ordered then
   local limit_id = ids.retry_limit(reservation.queue, reservation.priority, (ids.parse_subqueue(reservation.subqueue)))
   limit_rules.pause(limit_id, until_ms)
-  settlement.throttle(reservation, message, limit_id)
-elseif message then
-  scheduled.add(reservation, message, due_ms, placement == models.Placement.KOMBU_LIST)
+  settlement.throttle(reservation, job, limit_id)
+elseif job then
+  job.for_kombu = placement == models.Placement.KOMBU_LIST or nil
+  scheduled.add(job, due_ms)
 end
 -- Stock workers get their part of the jobs in Kombu's list.
 if placement == models.Placement.FRONT and (reservation.subqueue or not require('stock').is_working()) then

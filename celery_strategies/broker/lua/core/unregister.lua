@@ -16,7 +16,6 @@ local failed_jobs = require('failed_jobs')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
-local messages = require('messages')
 local queues = require('queues')
 local reservations = require('reservations')
 local settlement = require('settlement')
@@ -69,13 +68,13 @@ local ran_alone = is_first_batch and not given_tags and started_count == 1
 
 -- Return why a started job of this worker must not run again, or nil if it may. If the worker crashed and the job was
 -- not acked, counts the crash against the job. Only a job that ran alone or isolated can be found to be poison.
-local function get_failure_reason(reservation, message)
+local function get_failure_reason(reservation, job)
   if reservations.is_acked(reservation.tag) then
     return 'worker lost: ' .. (info.name or worker_id) .. ' exited after the job had started and was acked'
   elseif crashed then
-    local crashes = failed_jobs.record_crash(message)
+    job.crashes = (job.crashes or 0) + 1
     local is_sole_suspect = ran_alone or reservation.isolated
-    return is_sole_suspect and failed_jobs.get_poison_reason(crashes, max_deliveries) or nil
+    return is_sole_suspect and failed_jobs.get_poison_reason(job, max_deliveries) or nil
   end
 end
 
@@ -83,7 +82,7 @@ end
 -- returns true. Its failed jobs stay, within the retention.
 local function delete_broadcast_queue()
   local queue = ids.broadcast_queue(worker_id)
-  if backlog.delete_batch(queue, '0', constants.UNREGISTER_BATCH_SIZE) > 0 then
+  if backlog.delete_batch(queue, '0', constants.PURGE_BATCH_SIZE) > 0 then
     return false
   end
   if failed_jobs.abandon_reports(queue, constants.UNREGISTER_BATCH_SIZE) then
@@ -91,10 +90,10 @@ local function delete_broadcast_queue()
   end
   call('DEL', keys.marker(queue), keys.timers(queue))
   stats.delete(queue)
-  if call('XLEN', keys.dead(queue)) > 0 then
+  if call('EXISTS', keys.failed(queue)) == 1 then
     queues.enable_subqueues(queue) -- Commands list the queues that have options.
   else
-    call('DEL', keys.state(queue), keys.dead(queue))
+    call('DEL', keys.state(queue))
     call('HDEL', keys.queues, queue)
   end
   return true
@@ -102,20 +101,19 @@ end
 
 local settled, requeued, failed, detached = 0, 0, 0, #found - #held
 
--- End a reservation, and requeue its job or keep it as failed. `message` is false if there is nothing to keep.
-local function settle(reservation, message, stage)
-  if not message then
-    reservations.forget_job(reservation)
+-- End a reservation, and requeue its job or keep it as failed. `job` is false if there is nothing to keep.
+local function settle(reservation, job, stage)
+  if not job then
+    reservations.end_job(reservation, '')
   else
-    budget.spend(message) -- Marking and hashing the message take as long as moving it.
-    message = stage == models.JobStage.STARTED and messages.mark_redelivered(message) or message
-    local reason = stage == models.JobStage.STARTED and get_failure_reason(reservation, message)
+    job.redelivered_at = stage == models.JobStage.STARTED and clock.now_ms or job.redelivered_at
+    local reason = stage == models.JobStage.STARTED and get_failure_reason(reservation, job)
     if reason then
       local details = { reason = reason, cause = models.FailureCause.WORKER_LOST, started = true }
-      failed_jobs.add(reservation, message, details)
+      failed_jobs.add(reservation, job, details)
       failed = failed + 1
     else
-      settlement.requeue_front(reservation, message)
+      settlement.requeue_front(reservation, job)
       requeued = requeued + 1
       if only_if_stale then -- The job may still be running: see checkpoint.lua.
         call('SADD', keys.requeued(worker_id), reservation.tag)
@@ -149,13 +147,12 @@ while settled < math.min(#held, constants.UNREGISTER_BATCH_SIZE) and budget.has_
   settled = settled + 1
   local reservation = held[settled]
   local stage = get_stage(reservation)
-  local message = stage ~= models.JobStage.FINISHED and reservations.get_message(reservation)
-  budget.spend(message or '')
-  if may_return and message and reservations.is_acked(reservation.tag) then
+  local job = stage ~= models.JobStage.FINISHED and reservations.get_job(reservation)
+  if may_return and job and reservations.is_acked(reservation.tag) then
     settlement.detach(reservation)
     detached = detached + 1
   else
-    settle(reservation, message, stage)
+    settle(reservation, job, stage)
   end
 end
 -- Unblocking the waiters of released limits writes to their queues, so it precedes the deletion.

@@ -1,74 +1,86 @@
--- Count the memory that failed jobs take, and choose which one to drop. _failed_jobs.lua does the dropping.
+-- Count the memory that finished jobs take, and choose which one to drop. _finished.lua does the dropping.
 --
--- A record is evictable if its job has run and Celery has recorded the failure. Any other is protected. Two kinds are
--- neither counted nor dropped, because they are work that waits: a record that no slot has yet claimed for Celery's
--- failure path, and one that has stopped an ordered sequence.
---   1. Each queue keeps a number of evictable records, for some time.
---   2. The evictable records of all queues share one budget. The queue that takes the most loses its oldest record, so
---      a storm of failures in one queue does not erase the few of another.
---   3. Protected records have a second budget of that size, which an operator can raise but not lower.
---   4. Records yield to waiting jobs. If Redis is nearly full, evictable records go until it no longer is. Protected
---      records go only after those, and only as far as they exceed the default budget.
+-- A job counts as one of three kinds. A failed job is `evictable` if it has run and Celery has recorded the failure,
+-- and otherwise `protected`. The third kind is `succeeded`. Some failed jobs are neither counted nor dropped, because
+-- they are work that waits: those that no slot has yet claimed for Celery's failure path, and those that have stopped
+-- an ordered sequence.
+--   1. Each queue keeps a number of evictable and of succeeded jobs, for some time.
+--   2. The jobs of one kind share one budget in all queues. The queue that takes the most loses its oldest job, so a
+--      storm of failures in one queue does not erase the few of another.
+--   3. An operator can set the budget of evictable jobs. That of protected jobs follows it only upward.
+--   4. Finished jobs yield to waiting ones. If Redis is nearly full, succeeded and then evictable jobs go until it no
+--      longer is. Protected jobs go last, and only as far as they exceed the default budget.
 --
--- A queue's state hash has the payload bytes of both kinds. For each kind, one sorted set has the estimated memory of
+-- A queue's state hash has the payload bytes of each kind. For each kind, one sorted set has the estimated memory of
 -- each queue, and under the member TOTAL their sum, negated so that it sorts first.
 local call = require('commands').call
 local clock = require('clock')
+local jobs = require('jobs')
 local keys = require('keys')
 local memory = require('memory')
 
-local retention = {}
+-- In the order in which they are dropped.
+local retention = { KINDS = { 'succeeded', 'evictable', 'protected' } }
 
 local TOTAL = ''
--- The allocator rounds a size up by as much as a quarter. A record also has short fields and an index entry, and a
--- stream allocates 4 KB ahead.
-local ROUNDING, BYTES_PER_RECORD, BYTES_PER_QUEUE = 1.25, 300, 5000
+-- The allocator rounds a size up by as much as a quarter. A job also has short fields, and members in sorted sets.
+local ROUNDING, BYTES_PER_JOB, BYTES_PER_QUEUE = 1.25, 1100, 1000
 
--- Return the estimated memory of a queue's records of one kind.
+-- Return the key of the sorted set with a queue's jobs of one kind. Its members are those of jobs.file().
+function retention.get_set(queue, kind)
+  if kind == 'succeeded' then
+    return keys.succeeded(queue)
+  end
+  return kind == 'evictable' and keys.evictable(queue) or keys.protected(queue)
+end
+
+-- Return the estimated memory of a queue's jobs of one kind.
 local function estimate(payload_bytes, count)
-  return count > 0 and math.ceil(ROUNDING * payload_bytes) + count * BYTES_PER_RECORD + BYTES_PER_QUEUE or 0
+  return count > 0 and math.ceil(ROUNDING * payload_bytes) + count * BYTES_PER_JOB + BYTES_PER_QUEUE or 0
 end
 
--- Return the sum of one of the sorted sets.
-local function get_total(key)
-  return -(tonumber(call('ZSCORE', key, TOTAL)) or 0)
+-- Return the estimated memory of all jobs of one kind.
+local function get_total(kind)
+  return -(tonumber(call('ZSCORE', keys.kept_bytes(kind), TOTAL)) or 0)
 end
 
--- Return the queue that takes the most memory in one of the sorted sets, or nil.
-local function get_largest(key)
-  return call('ZREVRANGEBYSCORE', key, '+inf', '(0', 'LIMIT', 0, 1)[1]
+-- Return the queue whose jobs of one kind take the most memory, or nil.
+local function get_largest(kind)
+  return call('ZREVRANGEBYSCORE', keys.kept_bytes(kind), '+inf', '(0', 'LIMIT', 0, 1)[1]
 end
 
--- Return the limits, which are read once in each call: max_jobs, max_age_ms, max_bytes, max_protected_bytes, and
--- `room`, the memory that all records may take before Redis is nearly full. get_failed_budget() in queries.py is the
--- twin of max_bytes.
+-- Return the limits, which are read once in each call: max_jobs, max_age_ms, the budget of each kind, and `room`, the
+-- memory that all finished jobs may take before Redis is nearly full. get_failed_budget() in queries.py is the twin of
+-- the budget of evictable jobs.
 local function get_limits()
   if this_call.retention then
     return this_call.retention
   end
-  local jobs, bytes, age = unpack(call('HMGET', keys.retention, 'max_jobs', 'max_bytes', 'max_age'))
+  local max_jobs, bytes, age = unpack(call('HMGET', keys.retention, 'max_jobs', 'max_bytes', 'max_age'))
   local used, maxmemory = memory.read()
   local default_bytes, room = maxmemory and constants.MAX_FAILED_BYTES or constants.FALLBACK_FAILED_BYTES, math.huge
   if used and (maxmemory or 0) > 0 then
     local share = math.floor(constants.FAILED_SHARE * maxmemory)
     default_bytes = math.max(constants.MIN_FAILED_BYTES, math.min(default_bytes, share))
-    local free = constants.NEARLY_FULL * maxmemory - used
-    room =
-      math.max(constants.MIN_FAILED_BYTES, free + get_total(keys.evictable_bytes) + get_total(keys.protected_bytes))
+    local kept = get_total('succeeded') + get_total('evictable') + get_total('protected')
+    room = math.max(constants.MIN_FAILED_BYTES, constants.NEARLY_FULL * maxmemory - used + kept)
   end
   this_call.retention = {
-    max_jobs = tonumber(jobs) or constants.RETENTION_MAX_JOBS,
+    max_jobs = tonumber(max_jobs) or constants.RETENTION_MAX_JOBS,
     max_age_ms = 1000 * (tonumber(age) or constants.RETENTION_MAX_AGE),
-    max_bytes = tonumber(bytes) or default_bytes,
-    max_protected_bytes = math.max(default_bytes, math.min(tonumber(bytes) or 0, room)),
+    succeeded = default_bytes,
+    evictable = tonumber(bytes) or default_bytes,
+    protected = math.max(default_bytes, math.min(tonumber(bytes) or 0, room)),
     room = room,
   }
   return this_call.retention
 end
 
--- Add to the payload bytes in a field of a queue's state, and update the queue in that kind's sorted set.
-local function update(queue, field, key, count, delta)
-  local bytes = 0
+-- Record that a queue's jobs of one kind have gained some payload bytes, after the change. With 0, this only repairs
+-- the totals, which may have been deleted from outside.
+function retention.record(queue, kind, delta)
+  local key, field = keys.kept_bytes(kind), kind .. '_bytes'
+  local count, bytes = call('ZCARD', retention.get_set(queue, kind)), 0
   if count > 0 then
     bytes = estimate(math.max(0, call('HINCRBY', keys.state(queue), field, delta)), count)
   else
@@ -78,59 +90,72 @@ local function update(queue, field, key, count, delta)
   if bytes == previous then
     return
   end
-  call('ZADD', key, bytes, queue, previous - bytes - get_total(key), TOTAL)
+  call('ZADD', key, bytes, queue, previous - bytes - get_total(kind), TOTAL)
   if bytes == 0 then
     call('ZREM', key, queue)
-    if not get_largest(key) then
+    if not get_largest(kind) then
       call('DEL', key)
     end
   end
 end
 
--- Record a change of a queue's records, after it was made, by the payload bytes that each kind has gained. With zeros,
--- this only repairs the sorted sets, which may have been deleted from outside.
-function retention.record(queue, evictable_delta, protected_delta)
-  update(queue, 'evictable_bytes', keys.evictable_bytes, call('ZCARD', keys.evictable(queue)), evictable_delta)
-  update(queue, 'protected_bytes', keys.protected_bytes, call('ZCARD', keys.protected(queue)), protected_delta)
-end
-
--- Return whether a record is so large that it would push out all others of its kind, and then be dropped itself.
-function retention.is_too_large(payload_bytes, is_protected)
-  local max_evictable_bytes = math.min(get_limits().max_bytes, get_limits().room)
-  return estimate(payload_bytes, 1) > (is_protected and get_limits().max_protected_bytes or max_evictable_bytes)
-end
-
--- Return the id of a queue's oldest evictable record if the queue has too many, or that record is too old. Else nil.
-function retention.find_outdated(queue)
-  local key = keys.evictable(queue)
-  local oldest, failed_at = unpack(call('ZRANGE', key, 0, 0, 'WITHSCORES'))
-  if oldest and (call('ZCARD', key) > get_limits().max_jobs or clock.now_ms - failed_at > get_limits().max_age_ms) then
-    return oldest
+-- Count a finished job as one kind, or with nil as none. The caller must save the record.
+function retention.set_kind(job, kind)
+  if job.kind then
+    call('ZREM', retention.get_set(job.queue, job.kind), job.member)
+    retention.record(job.queue, job.kind, -job.size)
+  end
+  job.kind = kind
+  if kind then
+    call('ZADD', retention.get_set(job.queue, kind), '0', job.member)
+    retention.record(job.queue, kind, job.size)
   end
 end
 
--- Return the queue and the id of the next record to drop because of its memory, and whether it is protected. Else nil.
--- The id is empty if the queue's index was deleted from outside.
-function retention.find_surplus()
-  local evictable, protected = get_total(keys.evictable_bytes), get_total(keys.protected_bytes)
-  if evictable + protected == 0 then
-    return nil
+-- Return whether a job is so large that it would push out all others of a kind, and then be dropped itself.
+function retention.is_too_large(job, kind)
+  local limits = get_limits()
+  return estimate(job.size, 1) > (kind == 'protected' and limits.protected or math.min(limits[kind], limits.room))
+end
+
+-- Return whether a queue has too many jobs of one kind, or its oldest is too old. `max_jobs` is by default that of the
+-- operator's retention.
+local function is_outdated(queue, kind, max_jobs)
+  local key = retention.get_set(queue, kind)
+  local oldest = call('ZRANGE', key, '0', '0')[1]
+  return oldest
+    and (
+      call('ZCARD', key) > (max_jobs or get_limits().max_jobs)
+      or clock.now_ms - jobs.parse_member(oldest) > get_limits().max_age_ms
+    )
+end
+
+-- Return the queue and the kind whose oldest job must be dropped next, or nil. Only `queue` is checked for its number
+-- of jobs and their age, and it may keep `max_succeeded`.
+function retention.find_surplus(queue, max_succeeded)
+  if is_outdated(queue, 'succeeded', max_succeeded) then
+    return queue, 'succeeded'
+  elseif is_outdated(queue, 'evictable') then
+    return queue, 'evictable'
   end
-  local max_bytes, room = get_limits().max_bytes, get_limits().room
-  local queue = evictable > math.min(max_bytes, room - protected) and get_largest(keys.evictable_bytes)
-  if queue then
-    return queue, call('ZRANGE', keys.evictable(queue), 0, 0)[1] or ''
+  local totals, total = {}, 0
+  for _, kind in ipairs(retention.KINDS) do
+    totals[kind] = get_total(kind)
+    total = total + totals[kind]
   end
-  queue = protected > get_limits().max_protected_bytes and get_largest(keys.protected_bytes)
-  if queue then
-    return queue, call('ZRANGE', keys.protected(queue), 0, 0)[1] or '', true
+  for _, kind in ipairs(total > 0 and retention.KINDS or {}) do
+    local is_over = totals[kind] > get_limits()[kind] or kind ~= 'protected' and total > get_limits().room
+    local largest = is_over and get_largest(kind)
+    if largest then
+      return largest, kind
+    end
   end
 end
 
--- Return some random queues that have evictable records.
-function retention.sample_queues(count)
+-- Return some random queues that have jobs of one kind.
+function retention.sample_queues(kind, count)
   local found = {}
-  for _, queue in ipairs(call('ZRANDMEMBER', keys.evictable_bytes, count) or {}) do
+  for _, queue in ipairs(call('ZRANDMEMBER', keys.kept_bytes(kind), count) or {}) do
     found[#found + 1] = queue ~= TOTAL and queue or nil
   end
   return found

@@ -5,18 +5,15 @@
 -- Returns: 1 if the job may start; 0 if it must be postponed, or the reservation had ended
 -- Safe to repeat: a job that was admitted is admitted again.
 local call = require('commands').call
-local failed_jobs = require('failed_jobs')
 local keys = require('keys')
-local messages = require('messages')
 local reservations = require('reservations')
 
 local reservation, max_deliveries = reservations.find(ARGV[2]), tonumber(ARGV[3])
-local message = reservation and reservations.get_message(reservation)
-if not message then
+if not reservation then
   return 0
 end
-local crashes = failed_jobs.get_crashes(message)
-if crashes == 0 or reservation.suspect then
+local crashes = (reservations.get_job(reservation) or {}).crashes
+if not crashes or reservation.suspect then
   return 1
 end
 local worker_id = reservations.parse_tag(reservation.tag)
@@ -33,6 +30,6 @@ if crashes >= max_deliveries then
   reservation.isolated = true
   call('HSET', keys.worker(worker_id), 'isolated_tag', reservation.tag)
 end
-reservation.suspect, reservation.digest = true, messages.get_digest(message)
+reservation.suspect = true
 reservations.save(reservation)
 return 1

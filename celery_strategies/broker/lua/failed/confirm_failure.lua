@@ -1,22 +1,23 @@
 -- Record that a failed job has taken Celery's failure path.
--- ARGV: prefix, queue, entry id, what becomes of the record (Disposal in `models`)
+-- ARGV: prefix, reference, the delivery tag of the failure, what becomes of the job (Disposal in `models`)
 -- Returns: nil
 -- Safe to repeat: the second call changes nothing.
 local call = require('commands').call
 local failed_jobs = require('failed_jobs')
+local finished = require('finished')
 local keys = require('keys')
+local limits = require('limits')
 
-local queue, entry_id = ARGV[2], ARGV[3]
-call('ZREM', keys.unreported(queue), entry_id)
-call('DEL', keys.report_attempts(queue, entry_id))
+local job = failed_jobs.get(ARGV[2])
+if not job or job.tag ~= ARGV[3] then
+  return -- An operator has retried or deleted the job.
+end
+call('ZREM', keys.unreported(job.queue), job.ref)
 if ARGV[4] == models.Disposal.DELETE then
-  failed_jobs.remove(queue, entry_id)
-  return
+  finished.delete(job)
 elseif ARGV[4] == models.Disposal.DELETE_ARGUMENTS then
-  failed_jobs.remove_arguments(queue, entry_id)
-  return
+  failed_jobs.remove_arguments(job)
+else
+  failed_jobs.keep(job, true)
 end
-local record = failed_jobs.get(queue, entry_id)
-if record then
-  failed_jobs.on_reported(queue, entry_id, record)
-end
+limits.finish()

@@ -1,9 +1,8 @@
--- End a reservation and keep its message as failed.
+-- End a reservation and keep its job as failed.
 -- ARGV: prefix, delivery tag, reason, cause (FailureCause in `models`), started (0 or 1), then optionally: name of
 --   the exception, traceback, stats entry (see _stats.lua), may keep the arguments (0 or 1, by default 1). With 0, the
 --   job is kept only if it stops its ordered sequence, and then redacted
--- Returns: {queue, reason}; 1 if the job is not kept, or a stock worker has restored the message; 0 if the reservation
---   had ended
+-- Returns: {queue, reason}; 1 if the job is not kept; 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local failed_jobs = require('failed_jobs')
 local limits = require('limits')
@@ -18,21 +17,15 @@ if not reservation then
 end
 local may_keep = ARGV[9] ~= '0'
 local is_kept = may_keep or subqueues.stops_at_failure(reservation)
-local message = is_kept and reservations.get_message(reservation)
-if not is_kept then
-  reservations.forget_job(reservation)
+local job = is_kept and reservations.get_job(reservation)
+if job then
+  local failure = { reason = reason, cause = ARGV[4], started = started, error = ARGV[6], traceback = ARGV[7] }
+  failure.redacted = not may_keep or nil
+  failed_jobs.add(reservation, job, failure, ARGV[8])
+else
+  reservations.end_job(reservation, '')
   stats.record(reservation.queue, ARGV[8], reservation.subqueue)
-elseif message then
-  failed_jobs.add(reservation, message, {
-    reason = reason,
-    cause = ARGV[4],
-    started = started,
-    error = ARGV[6],
-    traceback = ARGV[7],
-    stats_entry = ARGV[8],
-    is_redacted = not may_keep,
-  })
 end
 settlement.release(reservation, started)
 limits.finish()
-return message and { reservation.queue, reason } or 1
+return job and { reservation.queue, reason } or 1

@@ -1,8 +1,10 @@
--- Sort new messages by tenant. Producers write only to Kombu's lists, so that stock producers keep working.
+-- Give new messages their records, and sort them by tenant. Producers write only to Kombu's lists, so that stock
+-- producers keep working.
 local budget = require('budget')
 local commands = require('commands')
 local fair_share = require('fair_share')
 local ids = require('ids')
+local jobs = require('jobs')
 local keys = require('keys')
 local messages = require('messages')
 local queues = require('queues')
@@ -31,25 +33,27 @@ local function note_if_large(queue, tenant, length, added)
   end
 end
 
--- The messages of one call that are bound for the back of their tenants' subqueues.
+-- The jobs of one call that are bound for the back of their tenants' subqueues.
 local Batch = {}
 Batch.__index = Batch
 
 -- Return an empty batch.
 local function create_batch(queue, priority, options)
-  -- `lists` has an array of messages for each tenant, in the order of their first ones.
+  -- `lists` has an array of references for each tenant, in the order of their first ones.
   return setmetatable({ queue = queue, priority = priority, options = options, lists = {}, by_tenant = {} }, Batch)
 end
 
--- Push the messages, record their weights and limits, list new tenants in the index, and empty the batch.
+-- Push the references, record their weights and limits, list new tenants in the index, and empty the batch.
 function Batch:flush()
   local queue, priority = self.queue, self.priority
   for _, list in ipairs(self.lists) do
     local tenant = list.tenant
     fair_share.record_weight(queue, priority, tenant, list.weight, list.is_weight_old)
-    local length = call('LPUSH', keys.jobs(queue, priority, tenant), unpack(list))
-    if length == #list then
+    local length = #list
+    if subqueues.insert(queue, priority, tenant, list, {}) then
       subqueues.register(queue, priority, tenant)
+    else
+      length = subqueues.get_length(queue, priority, tenant)
     end
     note_if_large(queue, tenant, length, #list)
     if list.plan then
@@ -62,7 +66,11 @@ end
 -- Add a message. A retry that returns to its ordered sequence is pushed to the front at once.
 function Batch:add(message)
   local queue, priority = self.queue, self.priority
-  local tenant, weight, retried_in, envelope = messages.read_headers(message, self.options)
+  local envelope = messages.decode(message)
+  local tenant, weight, retried_in = messages.read_headers(envelope, self.options)
+  local job = jobs.create(queue, priority, message, envelope)
+  job.state, job.subqueue, job.unsorted = models.RecordState.QUEUED, tenant, not self.options.tenant_header or nil
+  jobs.save(job)
   if
     retried_in
     and retried_in == ids.sequence(queue, priority, tenant)
@@ -70,7 +78,7 @@ function Batch:add(message)
   then
     self:flush()
     fair_share.record_weight(queue, priority, tenant, weight, true)
-    if call('RPUSH', subqueues.get_front_list(queue, priority, tenant), message) == 1 then
+    if subqueues.insert(queue, priority, tenant, { job.ref }, { front = true }) then
       subqueues.register(queue, priority, tenant)
     end
     return
@@ -80,7 +88,7 @@ function Batch:add(message)
     list = { tenant = tenant }
     self.lists[#self.lists + 1], self.by_tenant[tenant] = list, list
   end
-  list[#list + 1] = message
+  list[#list + 1] = job.ref
   local is_old = weight and messages.has_old_headers(envelope)
   if weight and not (is_old and list.weight) then
     list.weight, list.is_weight_old = weight, is_old
@@ -119,9 +127,6 @@ local function fill_batch(batch, list, limit)
     for i = #chunk, 1, -1 do
       local message = chunk[i]
       batch:add(message)
-      if message:byte(-2) == constants.TRAILER_BYTE then
-        require('unique').on_classified(message)
-      end
       count = count + 1
       budget.spend(message)
       if not budget.has_remaining() then
@@ -148,16 +153,20 @@ function classifier.classify(queue, priority, options, batch_size)
   return count
 end
 
--- Put a message that has come due before its tenant's backlog. If its order matters, or with `for_kombu`, put it at the
--- back of Kombu's list instead. So too if stock workers need it: see _stock.lua.
-function classifier.enqueue_due(queue, priority, message, for_kombu)
-  local options = queues.get_options(queue) or {}
-  local tenant, weight, _, envelope = messages.read_headers(message, options)
-  local size = not options.tenant_header and tonumber(call('HGET', keys.state(queue), 'size'))
-  if for_kombu or size and require('stock').needs_backlog(queue, size) or queues.keeps_order(options, tenant) then
-    subqueues.push_to_kombu(queue, priority, message)
+-- Put a job that has come due before its tenant's backlog, or behind that if its order matters. With `for_kombu`, or if
+-- the record says so, put it at the back of Kombu's list. So too if stock workers need it: see _stock.lua.
+function classifier.enqueue_due(job, for_kombu)
+  local queue, options, message = job.queue, queues.get_options(job.queue) or {}, jobs.get_message(job)
+  local envelope = messages.decode(message)
+  local tenant, weight = messages.read_headers(envelope, options)
+  local is_ordered, is_plain = queues.keeps_order(options, tenant), not options.tenant_header
+  local size = is_plain and tonumber(call('HGET', keys.state(queue), 'size'))
+  if for_kombu or job.for_kombu or is_plain and is_ordered or size and require('stock').needs_backlog(queue, size) then
+    subqueues.return_to_kombu(job)
   else
-    subqueues.push(queue, priority, tenant, message, { due = true, weight = weight })
+    budget.spend(message)
+    job.unsorted = is_plain or nil
+    subqueues.push(job, tenant, { due = not is_ordered, weight = weight })
     local plan = read_plan(tenant, envelope, options, nil, true)
     if plan then
       require('plans').record(tenant, plan, options)

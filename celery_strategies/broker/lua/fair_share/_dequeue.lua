@@ -39,7 +39,7 @@ local function select_subqueue(queue, priority, tenant, options)
   if not unblocked then
     return tenant
   end
-  local has_due = call('EXISTS', keys.due(queue, priority, tenant)) == 1
+  local has_due = subqueues.has_due(queue, priority, tenant)
   return has_due and not queues.keeps_order(options, tenant) and tenant or unblocked, unblocked
 end
 
@@ -74,17 +74,15 @@ local function block(queue, priority, subqueue, limit_id)
   end
 end
 
--- Pop a subqueue's next message and charge its tenant's turn. With a `tag`, the job adds to the tenant's load. Returns
--- the message (false if the lists were deleted from outside), the stride, and true if the job had come due. A throttled
--- subqueue then rejoins its wait list, or is removed if it is empty. So is a tenant that has become idle.
+-- Pop a subqueue's next job and charge its tenant's turn. With a `tag`, the job adds to the tenant's load. Returns the
+-- record (nil if keys were deleted from outside), the stride, and true if the job had come due. A throttled subqueue
+-- then rejoins its wait list, or is removed if it is empty. So is a tenant that has become idle.
 local function pop_and_charge(turn, subqueue, tag)
-  local queue, priority = turn.queue, turn.priority
-  local tenant, throttled_by = ids.parse_subqueue(subqueue)
-  local message, due = subqueues.pop(queue, priority, subqueue)
-  local stride = fair_share.charge(turn, message and tag)
-  if throttled_by then
+  local queue, priority, tenant = turn.queue, turn.priority, turn.tenant
+  local job, due = subqueues.pop(queue, priority, subqueue)
+  if subqueue ~= tenant then
     wait_lists.advance_time(queue, priority, subqueue)
-    wait_lists.end_head_start(throttled_by)
+    wait_lists.end_head_start((select(2, ids.parse_subqueue(subqueue))))
     if subqueues.get_length(queue, priority, subqueue) == 0 then
       subqueues.remove_throttled(queue, priority, subqueue)
     else
@@ -92,20 +90,13 @@ local function pop_and_charge(turn, subqueue, tag)
       wait_lists.join(queue, priority, subqueue)
     end
   end
-  subqueues.remove_tenant_if_idle(queue, priority, tenant)
-  return message, stride, due
-end
-
--- Do what pop_and_charge() does with fewer commands, for a tenant that has only a backlog.
-local function pop_backlog_and_charge(turn, _, tag)
-  local queue, priority, tenant = turn.queue, turn.priority, turn.tenant
-  local message, is_empty = subqueues.pop_backlog(queue, priority, tenant)
-  local has_throttled = is_empty and subqueues.has_throttled(queue, priority, tenant)
-  local stride = fair_share.charge(turn, message and tag, is_empty and not has_throttled)
+  local is_idle = subqueues.is_idle(queue, priority, tenant)
+  local has_throttled = is_idle and subqueues.has_throttled(queue, priority, tenant)
+  local stride = fair_share.charge(turn, job and tag, is_idle and not has_throttled)
   if has_throttled then
     fair_share.remove(queue, priority, tenant, true)
   end
-  return message, stride
+  return job, stride, due
 end
 
 -- Acquire each limit in `states` that has a rule, and add it to the reservation, which is not saved here. The caller
@@ -128,14 +119,11 @@ end
 
 -- Return the subqueue with the next job of the tenant whose turn it is, and the states of the limits that the job must
 -- acquire. If the job must wait, block its subqueue and return nil. Marks the limits that it checks as changed, unless
--- the job may run and the caller `only_looks`. Sets `turn.has_only_backlog`.
+-- the job may run and the caller `only_looks`.
 local function check_turn(turn, options, only_looks)
   local queue, priority, tenant = turn.queue, turn.priority, turn.tenant
   local subqueue, unblocked = turn.subqueue, turn.subqueue
-  turn.has_only_backlog = not subqueue and subqueues.has_only_backlog(queue, priority, tenant)
-  if turn.has_only_backlog then
-    subqueue = tenant
-  elseif not subqueue then
+  if not subqueue then
     subqueue, unblocked = select_subqueue(queue, priority, tenant, options)
   end
   local _, throttled_by = ids.parse_subqueue(subqueue)
@@ -172,8 +160,8 @@ local function check_turn(turn, options, only_looks)
   limits.release_kept(queue, limit_ids, exhausted)
 end
 
--- Pop the next job of the tenant whose turn it is, unless check_turn() blocks it. Returns the message, a partial
--- reservation and the states of the limits to acquire, or nil.
+-- Pop the next job of the tenant whose turn it is, unless check_turn() blocks it. Returns a partial reservation, the
+-- record and the states of the limits to acquire, or nil.
 local function serve_tenant(turn, options, tag)
   local queue, tenant = turn.queue, turn.tenant
   local subqueue, states = check_turn(turn, options)
@@ -184,10 +172,9 @@ local function serve_tenant(turn, options, tag)
   local limit_id = ids.tenant_limit(queue, tenant)
   -- After fair share was turned off, a tenant's remaining jobs still count toward its limits.
   local is_counted = options.tenant_header or tenant ~= ids.NO_TENANT
-  local pop = turn.has_only_backlog and pop_backlog_and_charge or pop_and_charge
   local kept = subqueue ~= tenant and ids.has_permits(subqueue) and require('permits').free(queue, subqueue)
-  local message, stride, due = pop(turn, subqueue, is_counted and tag)
-  if message then
+  local job, stride, due = pop_and_charge(turn, subqueue, is_counted and tag)
+  if job then
     local reservation = {
       subqueue = subqueue,
       due = due,
@@ -200,7 +187,7 @@ local function serve_tenant(turn, options, tag)
     if kept then
       require('permits').restore(reservation, tag, kept)
     end
-    return message, reservation, states
+    return reservation, job, states
   end
 end
 
@@ -212,9 +199,9 @@ local function pop_eligible(queue, priority, options, tag)
     if not turn then
       return nil
     end
-    local message, reservation, states = serve_tenant(turn, options, tag)
-    if message then
-      return message, reservation, states
+    local reservation, job, states = serve_tenant(turn, options, tag)
+    if job then
+      return reservation, job, states
     end
     limits.unblock_changed()
     count_block()
@@ -232,8 +219,13 @@ local function classify_new(queue, priorities, lists, options, count)
   for i, list in ipairs(lists) do
     local length = commands.call_list('LLEN', list) or 0
     if length > 0 then
-      local batch_size = length <= remaining and length or MIN_CLASSIFIED
-      local moved = classifier.classify(queue, priorities:sub(i, i), options, batch_size)
+      local priority, batch_size = priorities:sub(i, i), length
+      if length > remaining then
+        -- Records take memory, so a full Redis first runs the jobs that have one.
+        local must_wait = fair_share.has_eligible(queue, priority) and require('memory').is_full()
+        batch_size = must_wait and 0 or MIN_CLASSIFIED
+      end
+      local moved = classifier.classify(queue, priority, options, batch_size)
       remaining, count = math.max(MIN_CLASSIFIED, remaining - moved), count - 1
       if count == 0 then
         return
@@ -243,7 +235,7 @@ local function classify_new(queue, priorities, lists, options, count)
 end
 
 -- Pop a queue's next job and acquire its limits. `priorities` is a string of digits, and `lists` has Kombu's list for
--- each. Returns the message and a reservation, or nil if no job may run. The caller stores the
+-- each. Returns what pop_queue() in fetch.lua does. The caller stores the
 -- reservation, acquires the lock if there is a fencing token, and calls limits.finish(). On the way, this may classify
 -- new messages, block the queue or its subqueues, and drop unused empty options. It sets
 -- `this_call.has_given_up` if it leaves a priority before it has tried all of its tenants.
@@ -268,22 +260,22 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
   end
   for i, list in ipairs(lists) do
     local priority = priorities:sub(i, i)
-    local message, reservation, states = pop_eligible(queue, priority, options, tag)
-    if not message and not may_block() and fair_share.has_eligible(queue, priority) then
+    local reservation, job, states = pop_eligible(queue, priority, options, tag)
+    if not job and not may_block() and fair_share.has_eligible(queue, priority) then
       this_call.has_given_up = true
       return nil -- No other job of the queue may overtake the tenants that this call has not reached.
     end
-    local reads_list = not message and has_new and not options.tenant_header
+    local reads_list, message = not job and has_new and not options.tenant_header, nil
     if reads_list and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) then
       message, reservation = commands.call_list('RPOP', list), {}
     end
-    if message then
+    if job or message then
       reservation.priority, reservation.fencing_token = priority, fencing_token
       reservation.ordered = queues.keeps_order(options, (ids.parse_subqueue(reservation.subqueue))) or nil
       reservation.tag, reservation.queue = tag, queue
       acquire_limits(reservation, states or {})
       acquire_limits(reservation, queue_states)
-      return message, reservation
+      return reservation, job, message
     elseif i == 1 and #lists > 2 and not has_new and not queues.has_subqueues(queue, priorities:sub(2)) then
       return nil -- One command has ruled out the other priorities.
     end

@@ -1,11 +1,13 @@
 -- Add jobs to subqueues and remove them, keeping the index, the wait lists and the counters consistent.
 --
 -- In each priority, a tenant has one main subqueue, and one throttled subqueue for each task limit that its jobs wait
--- for. A subqueue is two FIFO lists: jobs that have come due or were requeued, and then all others. While an operator
--- removes jobs from a long subqueue, a third list between them holds the jobs already scanned: see advance_scan.lua.
+-- for. A subqueue is a sorted set of references, whose scores are consecutive positions. Jobs that have come due or
+-- were requeued go first, and have scores below DUE_BELOW.
+local budget = require('budget')
 local commands = require('commands')
 local fair_share = require('fair_share')
 local ids = require('ids')
+local jobs = require('jobs')
 local keys = require('keys')
 local limits = require_lazily('limits')
 local queues = require('queues')
@@ -15,9 +17,12 @@ local call = commands.call
 
 local subqueues = {}
 
--- Return the field of the queue's state hash that counts a tenant's throttled subqueues.
-local function throttled_field(priority, tenant)
-  return 'throttled:' .. priority .. ':' .. tenant
+-- As text, which Redis takes faster than a number.
+local DUE_BELOW = '' .. constants.DUE_BELOW
+
+-- Return the member of the queue's `by_tenant` for a throttled subqueue.
+local function get_tenant_member(priority, subqueue)
+  return ids.tenant_index((ids.parse_subqueue(subqueue)), 'throttled') .. ids.waiter(priority, subqueue)
 end
 
 -- Return the field of the queue's state hash that counts the jobs in a tenant's throttled subqueues.
@@ -30,14 +35,11 @@ local function stopped_field(priority, tenant)
   return 'stopped:' .. priority .. ':' .. tenant
 end
 
--- Return whether the queue's state hash has a tenant's field for any of the `priorities`, a string of digits.
-local function has_field(queue, build_field, priorities, tenant)
-  if #priorities == 1 then
-    return call('HEXISTS', keys.state(queue), build_field(priorities, tenant)) == 1
-  end
+-- Return whether a tenant's sequence is stopped in any of the `priorities`, a string of digits.
+local function is_stopped(queue, priorities, tenant)
   local fields = {}
   for priority in priorities:gmatch('%d') do
-    fields[#fields + 1] = build_field(priority, tenant)
+    fields[#fields + 1] = stopped_field(priority, tenant)
   end
   for _, value in ipairs(call('HMGET', keys.state(queue), unpack(fields))) do
     if value then
@@ -47,20 +49,21 @@ local function has_field(queue, build_field, priorities, tenant)
   return false
 end
 
--- Return whether a tenant has throttled jobs in any of the `priorities`, a string of digits.
-function subqueues.has_throttled(queue, priorities, tenant)
-  return has_field(queue, throttled_field, priorities, tenant)
+-- Return whether a tenant has throttled jobs in a priority, or with nil in any.
+function subqueues.has_throttled(queue, priority, tenant)
+  local prefix = ids.tenant_index(tenant, 'throttled') .. (priority or '')
+  return call('ZLEXCOUNT', keys.by_tenant(queue), '[' .. prefix, '(' .. prefix .. '\255') > 0
 end
 
 -- Return whether a tenant's jobs must keep their order, and an earlier one waits for a limit, for its retry, or after
--- its failure for an operator.
+-- its failure for an operator. A group spans all priorities.
 function subqueues.is_sequence_blocked(queue, priority, tenant, options)
   if not queues.keeps_order(options, tenant) then
     return false
   end
-  local priorities = queues.is_group(options, tenant) and constants.PRIORITY_DIGITS or priority
-  return subqueues.has_throttled(queue, priorities, tenant)
-    or options.stop_at_failure and has_field(queue, stopped_field, priorities, tenant)
+  priority = not queues.is_group(options, tenant) and priority or nil
+  return subqueues.has_throttled(queue, priority, tenant)
+    or options.stop_at_failure and is_stopped(queue, priority or constants.PRIORITY_DIGITS, tenant)
 end
 
 -- Unblock a tenant in every priority where it is blocked, since its jobs may have waited to keep their order.
@@ -77,20 +80,14 @@ function subqueues.stops_at_failure(reservation)
   return reservation.ordered and (queues.get_options(reservation.queue) or {}).stop_at_failure
 end
 
--- Stop an ordered sequence. `cause` is the entry id of a failed job, or while the job's worker is missing its
--- delivery tag.
+-- Stop an ordered sequence. `cause` is ids.failure() of a job, or while the job's worker is missing its delivery tag.
 function subqueues.stop_sequence(queue, priority, tenant, cause)
   call('HSET', keys.state(queue), stopped_field(priority, tenant), cause)
 end
 
--- Return whether an ordered sequence is stopped with this `cause`.
-function subqueues.is_stopped_by(queue, priority, tenant, cause)
-  return call('HGET', keys.state(queue), stopped_field(priority, tenant)) == cause
-end
-
 -- Let an ordered sequence go on if it was stopped with this `cause`, and return whether it was.
 function subqueues.resume_sequence(queue, priority, tenant, cause)
-  if not subqueues.is_stopped_by(queue, priority, tenant, cause) then
+  if call('HGET', keys.state(queue), stopped_field(priority, tenant)) ~= cause then
     return false
   end
   call('HDEL', keys.state(queue), stopped_field(priority, tenant))
@@ -99,22 +96,14 @@ function subqueues.resume_sequence(queue, priority, tenant, cause)
   return true
 end
 
--- Return the keys of a subqueue's lists, in fetch order.
-function subqueues.get_lists(queue, priority, subqueue)
-  local due, jobs = keys.due(queue, priority, subqueue), keys.jobs(queue, priority, subqueue)
-  return due, keys.scanned(queue, priority, subqueue), jobs
-end
-
--- Return the key of the list that has the first of a subqueue's jobs that are not due, or would have.
-function subqueues.get_front_list(queue, priority, subqueue)
-  local _, scanned, jobs = subqueues.get_lists(queue, priority, subqueue)
-  return call('EXISTS', scanned) == 1 and scanned or jobs
-end
-
 -- Return the number of jobs in a subqueue.
 function subqueues.get_length(queue, priority, subqueue)
-  local due, scanned, jobs = subqueues.get_lists(queue, priority, subqueue)
-  return call('LLEN', due) + call('LLEN', scanned) + call('LLEN', jobs)
+  return call('ZCARD', keys.jobs(queue, priority, subqueue))
+end
+
+-- Return whether a subqueue has jobs that have come due or were requeued.
+function subqueues.has_due(queue, priority, subqueue)
+  return call('ZCOUNT', keys.jobs(queue, priority, subqueue), '-inf', constants.DUE_BELOW) > 0
 end
 
 -- Return the number of a tenant's jobs in all of its subqueues of a priority.
@@ -146,66 +135,98 @@ function subqueues.register(queue, priority, subqueue)
       fair_share.activate(queue, priority, tenant)
     end
   elseif fair_share.block(queue, priority, subqueue) then
-    call('HINCRBY', keys.state(queue), throttled_field(priority, tenant), 1)
+    call('ZADD', keys.by_tenant(queue), '0', get_tenant_member(priority, subqueue))
     wait_lists.join(queue, priority, subqueue)
     limits.count_subqueues(throttled_by, 1)
   end
 end
 
--- Add a message to the back of a subqueue. `placement` may have `front`, `due` (use the list of due jobs), and `weight`
--- (the message's weight header). Also counts the job, enables the queue's subqueues and calls register().
-function subqueues.push(queue, priority, subqueue, message, placement)
-  local list = placement.due and keys.due(queue, priority, subqueue)
-    or placement.front and subqueues.get_front_list(queue, priority, subqueue)
-    or keys.jobs(queue, priority, subqueue)
-  call(placement.front and 'RPUSH' or 'LPUSH', list, message)
+-- Add references to the back of a subqueue, or with `placement.front` one to the front. With `placement.due`, that is
+-- among the due jobs. Returns whether that part of the subqueue was empty. Counts and registers nothing.
+function subqueues.insert(queue, priority, subqueue, refs, placement)
+  local key, step = keys.jobs(queue, priority, subqueue), placement.front and -1 or 1
+  local min, max, start = DUE_BELOW, '+inf', 0
+  if placement.due then
+    min, max, start = '-inf', DUE_BELOW, 2 * DUE_BELOW
+  end
+  local neighbour = placement.front and call('ZRANGEBYSCORE', key, min, max, 'WITHSCORES', 'LIMIT', '0', '1')
+    or call('ZREVRANGEBYSCORE', key, max, min, 'WITHSCORES', 'LIMIT', '0', '1')
+  local members = {}
+  for i, ref in ipairs(refs) do
+    members[2 * i - 1], members[2 * i] = ('%d'):format((neighbour[2] or start) + i * step), ref
+  end
+  call('ZADD', key, unpack(members))
+  return not neighbour[1]
+end
+
+-- Add a job to a subqueue, and save its record. `placement` is as for insert(), and may have `weight` (the message's
+-- weight header). Also counts the job, enables the queue's subqueues and calls register().
+function subqueues.push(job, subqueue, placement)
+  local queue, priority = job.queue, job.priority
+  job.state, job.subqueue, job.tag = models.RecordState.QUEUED, subqueue, nil
+  jobs.save(job)
+  subqueues.insert(queue, priority, subqueue, { job.ref }, placement)
   subqueues.adjust_size(queue, 1, priority, subqueue)
   queues.enable_subqueues(queue)
   fair_share.record_weight(queue, priority, ids.parse_subqueue(subqueue), placement.weight, true)
   subqueues.register(queue, priority, subqueue)
 end
 
--- Add a message to the back of Kombu's list, or with `front` to the front. If a foreign key has taken the list's name,
--- the message goes to the subqueue of jobs without a tenant.
-function subqueues.push_to_kombu(queue, priority, message, front)
-  local unique = require('unique') -- Not at the top, because most fetches do not need the module.
-  local list = keys.kombu_list(queue, priority)
-  message = unique.on_listed(message, queue, list)
+-- Replace a job's record with a message at the back of Kombu's list, or with `front` at the front. If a foreign key has
+-- taken the list's name, the job goes to the subqueue of jobs without a tenant.
+function subqueues.push_to_kombu(job, message, front)
+  local list = keys.kombu_list(job.queue, job.priority)
+  budget.spend(message)
   if not commands.call_list(front and 'RPUSH' or 'LPUSH', list, message) then
-    unique.on_classified(message)
-    subqueues.push(queue, priority, ids.NO_TENANT, message, { front = front })
+    return subqueues.push(job, ids.NO_TENANT, { front = front })
+  elseif job.unique then
+    require('unique').on_listed(job, list)
   end
+  jobs.delete(job.ref)
 end
 
--- Pop a subqueue's next message, due jobs first, and update the queue's size. Returns the message (false if there is
--- none), and true if it had come due, else nil. An emptied subqueue stays in the index.
+-- Call push_to_kombu() with a job's own message. If the record has changes to that, only Python can write them. The job
+-- then waits in the list `outbox`, and so do those after it, until the caller runs return_jobs.lua. If the caller dies
+-- first, any sidecar does that.
+function subqueues.return_to_kombu(job, front)
+  this_call.uses_outbox = this_call.uses_outbox or jobs.has_changes(job)
+  if not this_call.uses_outbox then
+    return subqueues.push_to_kombu(job, jobs.get_message(job), front)
+  end
+  job.state, job.front, job.tag = models.RecordState.OUTBOX, front, nil
+  jobs.save(job)
+  call('RPUSH', keys.outbox, job.ref)
+end
+
+-- Take a subqueue's next job. Returns its record, or nil if there is none, and true if the job had come due. An emptied
+-- subqueue stays in the index.
 function subqueues.pop(queue, priority, subqueue)
-  local due, scanned, jobs = subqueues.get_lists(queue, priority, subqueue)
-  local due_message = call('RPOP', due)
-  local message = due_message or call('RPOP', scanned) or call('RPOP', jobs)
-  subqueues.adjust_size(queue, message and '-1' or 0, priority, subqueue) -- Redis takes a string faster than a number.
-  return message, due_message and true or nil
+  local ref, score = unpack(call('ZPOPMIN', keys.jobs(queue, priority, subqueue)))
+  if not ref then
+    return nil
+  end
+  subqueues.adjust_size(queue, '-1', priority, subqueue) -- Redis takes a string faster than a number.
+  local job = jobs.resolve(ref, queue, priority)
+  local is_queued = job and (job.state or models.RecordState.QUEUED) == models.RecordState.QUEUED
+  return is_queued and job or nil, tonumber(score) < constants.DUE_BELOW or nil
 end
 
--- Return whether a tenant's next job can only be in the list `jobs` of its main subqueue, as it usually is.
-function subqueues.has_only_backlog(queue, priority, tenant)
-  local due, scanned = keys.due(queue, priority, tenant), keys.scanned(queue, priority, tenant)
-  return call('EXISTS', keys.unblocked(queue, priority, tenant), due, scanned) == 0
+-- Take a queued job from its subqueue. An emptied subqueue stays in the index.
+function subqueues.remove(job)
+  local count = call('ZREM', keys.jobs(job.queue, job.priority, job.subqueue), job.ref)
+  subqueues.adjust_size(job.queue, -count, job.priority, job.subqueue)
 end
 
--- Like pop(), for a tenant that has only a backlog. The second result is whether the subqueue is now empty.
-function subqueues.pop_backlog(queue, priority, tenant)
-  local jobs = keys.jobs(queue, priority, tenant)
-  local message = call('RPOP', jobs)
-  subqueues.adjust_size(queue, message and '-1' or 0)
-  return message, call('EXISTS', jobs) == 0
+-- Return whether a tenant has neither jobs in its main subqueue nor an unblocked throttled subqueue.
+function subqueues.is_idle(queue, priority, tenant)
+  return call('EXISTS', keys.jobs(queue, priority, tenant), keys.unblocked(queue, priority, tenant)) == 0
 end
 
--- Remove a tenant from the index if it has neither jobs in its main subqueue nor an unblocked throttled subqueue. If it
--- has no throttled jobs in the priority either, also forget its weight header and its turn.
+-- Remove a tenant from the index if it is idle. If it has no throttled jobs in the priority either, also forget its
+-- weight header and its turn.
 function subqueues.remove_tenant_if_idle(queue, priority, tenant)
-  if call('EXISTS', keys.unblocked(queue, priority, tenant), subqueues.get_lists(queue, priority, tenant)) == 0 then
-    fair_share.remove(queue, priority, tenant, subqueues.has_throttled(queue, tostring(priority), tenant))
+  if subqueues.is_idle(queue, priority, tenant) then
+    fair_share.remove(queue, priority, tenant, subqueues.has_throttled(queue, priority, tenant))
   end
 end
 
@@ -214,7 +235,7 @@ end
 -- where it is blocked, since jobs may have waited behind it to keep their order.
 function subqueues.remove_throttled(queue, priority, subqueue)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
-  local field = throttled_field(priority, tenant)
+  call('ZREM', keys.by_tenant(queue), get_tenant_member(priority, subqueue))
   call('ZREM', keys.unblocked(queue, priority, tenant), subqueue)
   wait_lists.forget_position(queue, priority, subqueue)
   if ids.has_permits(subqueue) then
@@ -224,24 +245,18 @@ function subqueues.remove_throttled(queue, priority, subqueue)
   if was_listed then
     limits.count_subqueues(throttled_by, -1)
   end
-  if was_listed and call('HINCRBY', keys.state(queue), field, -1) <= 0 then
-    call('HDEL', keys.state(queue), field, throttled_jobs_field(priority, tenant))
+  if was_listed and not subqueues.has_throttled(queue, priority, tenant) then
+    call('HDEL', keys.state(queue), throttled_jobs_field(priority, tenant))
     unblock_sequences(queue, tenant)
   end
 end
 
--- Reset the count of a tenant's throttled subqueues, before they are registered again after the loss of the index.
-function subqueues.reset_throttled(queue, priority, tenant)
-  call('HDEL', keys.state(queue), throttled_field(priority, tenant))
-end
-
--- Delete a subqueue with its jobs and every reference to it. Returns the number of jobs deleted. Marks its tenant limit
--- and task limit as changed.
-function subqueues.delete(queue, priority, subqueue)
+-- If a subqueue is empty, remove it from the index and the wait lists, and mark its limits as changed.
+function subqueues.unlist_if_empty(queue, priority, subqueue)
+  if subqueues.get_length(queue, priority, subqueue) > 0 then
+    return
+  end
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
-  local deleted = subqueues.get_length(queue, priority, subqueue)
-  call('UNLINK', subqueues.get_lists(queue, priority, subqueue))
-  subqueues.adjust_size(queue, -deleted, priority, subqueue)
   for _, limit_id in ipairs({ ids.tenant_limit(queue, tenant), ids.overall_limit(tenant), throttled_by }) do
     wait_lists.remove(limit_id, queue, priority, subqueue)
     limits.mark_changed(limit_id)
@@ -251,7 +266,6 @@ function subqueues.delete(queue, priority, subqueue)
     queues.wake_worker(queue) -- Jobs in Kombu's lists may have waited behind it to keep their order.
   end
   subqueues.remove_tenant_if_idle(queue, priority, tenant)
-  return deleted
 end
 
 return subqueues

@@ -1,15 +1,17 @@
 -- Save a running job's checkpoint, and tell the job whether to go on.
--- ARGV: prefix, delivery tag, number of this call for the job, task id, message with the new checkpoint (optional),
+-- ARGV: prefix, delivery tag, number of this call for the job, task id, the record's new `properties` (optional),
 --   1 if that has a state, then if the job is ready to yield: time slice (ms), the worker's strategy, 1 if
 --   priorities count across queues, and for each of the worker's queues in rank order: name, priorities (as '0369')
 -- Returns: {Verdict in `models`}, and after YIELD the queue of the job that waits, if it is for one
 -- Safe to repeat: a call that arrives after a later one saves nothing, and a job that was told to yield is told again.
 local call = require('commands').call
+local clock = require('clock')
+local jobs = require('jobs')
 local keys = require('keys')
 local queues = require('queues')
 local reservations = require('reservations')
 
-local tag, number, task_id, message, time_slice_ms = ARGV[2], tonumber(ARGV[3]), ARGV[4], ARGV[5], tonumber(ARGV[7])
+local tag, number, task_id, properties, time_slice_ms = ARGV[2], tonumber(ARGV[3]), ARGV[4], ARGV[5], tonumber(ARGV[7])
 local FIRST_QUEUE_ARGUMENT = 10
 
 -- Return whether an operator has paused the tenant of a reserved job, or has limited it to fewer jobs than it runs.
@@ -26,18 +28,19 @@ local function is_tenant_restricted(reservation)
 end
 
 local reservation = reservations.find(tag)
-local is_held = reservation and redis.call('HEXISTS', keys.unacked, tag) == 1
-if is_held and message ~= '' and number > (reservation.checkpoint or 0) then
-  reservations.replace_message(reservation, message)
+local job = reservation and reservations.get_job(reservation)
+if job and properties ~= '' and number > (reservation.checkpoint or 0) then
+  job.properties = properties
+  jobs.save(job)
   reservation.checkpoint, reservation.has_state = number, ARGV[6] == '1' or nil
   reservations.save(reservation)
 end
 -- A missing reservation alone proves nothing: if Redis has lost data, the running copy may be the only one.
-if not is_held and call('SISMEMBER', keys.requeued((reservations.parse_tag(tag))), tag) == 1 then
+if not job and call('SISMEMBER', keys.requeued((reservations.parse_tag(tag))), tag) == 1 then
   return { models.Verdict.REQUEUED }
-elseif call('ZSCORE', keys.revoked, task_id) then
+elseif job and job.revoked or (tonumber(call('ZSCORE', keys.revoked, task_id)) or 0) > clock.now_seconds then
   return { models.Verdict.CANCEL }
-elseif not is_held then
+elseif not job then
   return { models.Verdict.LOST }
 elseif reservation.has_state and not reservation.detached and is_tenant_restricted(reservation) then
   return { models.Verdict.YIELD }

@@ -6,13 +6,15 @@ local call = require('commands').call
 local classifier = require('classifier')
 local keys = require('keys')
 local limits = require('limits')
+local memory = require('memory')
 local queues = require('queues')
 
 local worker_id, queue, batch_size = ARGV[2], ARGV[3], tonumber(ARGV[4])
 local LEASE_MS = 3000
 
 local options, lease_key = queues.get_options(queue), keys.classifier(queue)
-if not options or not options.tenant_header then
+-- Records take memory. On a full Redis, fetches classify only what they need.
+if not options or not options.tenant_header or memory.is_full() then
   return 0
 elseif (call('GET', lease_key) or worker_id) ~= worker_id then
   return nil

@@ -3,7 +3,6 @@
 -- Returns: the number of these subqueues that were missing from the index
 -- Safe to repeat: indexed subqueues are skipped.
 local fair_share = require('fair_share')
-local ids = require('ids')
 local limits = require('limits')
 local queues = require('queues')
 local subqueues = require('subqueues')
@@ -12,16 +11,10 @@ local queue, write, missing = ARGV[2], ARGV[3] == '0', 0
 if write then
   queues.enable_subqueues(queue)
 end
-local has_reset = {}
 for i = 4, #ARGV, 2 do
   local priority, subqueue = ARGV[i], ARGV[i + 1]
   if subqueues.get_length(queue, priority, subqueue) > 0 and not fair_share.get_score(queue, priority, subqueue) then
     missing = missing + 1
-    local tenant, throttled_by = ids.parse_subqueue(subqueue)
-    if write and throttled_by and not has_reset[priority .. tenant] then
-      has_reset[priority .. tenant] = true
-      subqueues.reset_throttled(queue, priority, tenant)
-    end
     if write then
       subqueues.register(queue, priority, subqueue)
     end

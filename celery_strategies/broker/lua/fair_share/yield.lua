@@ -1,6 +1,6 @@
 -- End the reservation of a job that has stopped at a checkpoint, and make the job the first of its tenant. The tenant
 -- keeps the charge for the turn, so that the job for which this one yields goes next.
--- ARGV: prefix, delivery tag, message with the checkpoint, stats entry (see _stats.lua)
+-- ARGV: prefix, delivery tag, the record's new `properties`, stats entry (see _stats.lua)
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local ids = require('ids')
@@ -10,18 +10,20 @@ local settlement = require('settlement')
 local stats = require('stats')
 local unique = require('unique')
 
-local reservation, message = reservations.find(ARGV[2]), ARGV[3]
+local reservation = reservations.find(ARGV[2])
 if not reservation then
   return 0
 end
 reservation.has_state = true
-if reservations.get_message(reservation) then
-  if not settlement.suspend(reservation, message) then
+local job = reservations.get_job(reservation)
+if job then
+  job.properties = ARGV[3]
+  if not settlement.suspend(reservation, job) then
     local tenant = ids.parse_subqueue(reservation.subqueue)
     -- Like a retry that is due, an ordered job blocks its sequence until it is fetched.
     local limit_id = reservation.ordered and ids.retry_limit(reservation.queue, reservation.priority, tenant)
     local subqueue = limit_id and ids.throttled_subqueue(tenant, limit_id) or reservation.subqueue and tenant
-    settlement.requeue_front(setmetatable({ subqueue = subqueue }, { __index = reservation }), message, true)
+    settlement.requeue_front(setmetatable({ subqueue = subqueue }, { __index = reservation }), job, true)
   end
   unique.on_yielded(reservation)
 end

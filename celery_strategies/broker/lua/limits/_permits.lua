@@ -13,7 +13,7 @@ local call = commands.call
 
 local permits = {}
 
--- Move the permits of a reservation to a new subqueue, and return that. The caller must push the job's message to it.
+-- Move the permits of a reservation to a new subqueue, and return that. The caller must push the job to it.
 -- Returns nil if the job has no permits, or no state to resume from.
 function permits.keep(reservation)
   local tenant = ids.parse_subqueue(reservation.subqueue)

@@ -62,9 +62,9 @@ end
 
 -- End the reservation, after `throttle` has made the job wait for a limit, as the functions of _settlement.lua do.
 local function give_up(throttle, limit)
-  local message = reservations.get_message(reservation)
-  if message then
-    throttle(reservation, message, limit)
+  local job = reservations.get_job(reservation)
+  if job then
+    throttle(reservation, job, limit)
   end
   settlement.release(reservation, false)
   limits.finish()
@@ -88,9 +88,9 @@ local function keep_if_held(request)
 end
 
 -- Make a job wait for the end of a limit's pause or back-off, with its permits if it has any.
-local function wait_for_pause(_, message, limit_id)
-  if not settlement.suspend(reservation, message, clock.now_ms + PAUSE_POLL_MS) then
-    settlement.throttle_first(reservation, message, limit_id)
+local function wait_for_pause(_, job, limit_id)
+  if not settlement.suspend(reservation, job, clock.now_ms + PAUSE_POLL_MS) then
+    settlement.throttle_first(reservation, job, limit_id)
   end
 end
 
@@ -102,10 +102,10 @@ end
 
 -- Make a job wait for a limit. A tenant that begins to wait does so for as long as its first job's cost says, or it
 -- could take most units by publishing one large job at a time.
-local function wait_in_line(_, message, request)
+local function wait_in_line(_, job, request)
   local subqueue = ids.throttled_subqueue(tenant, request.id)
   local is_first = request.cost and not call('ZSCORE', keys.subqueues(queue, priority), subqueue)
-  settlement.throttle(reservation, message, request.id)
+  settlement.throttle(reservation, job, request.id)
   if request.per_worker then
     require('stock').note_prefetch(queue, priority, subqueue)
   elseif is_first and throttled_by ~= request.id then

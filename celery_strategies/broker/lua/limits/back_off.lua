@@ -1,5 +1,6 @@
 -- Suspend limits for some time, and make a running job the first that waits for them. Without limits, suspend its task.
--- ARGV: prefix, delivery tag, message, delay (ms), stats entry (see _stats.lua), task name (optional), limit id, ...
+-- ARGV: prefix, delivery tag, the record's new `properties`, delay (ms), stats entry (see _stats.lua), 1 if the job can
+--   stand for a later call of a unique task, task name (optional), limit id, ...
 --   With a task name, the one limit is that of the task's pause: see pause.lua.
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
@@ -12,8 +13,8 @@ local reservations = require('reservations')
 local settlement = require('settlement')
 local stats = require('stats')
 
-local reservation, message, stats_entry, task = reservations.find(ARGV[2]), ARGV[3], ARGV[5], ARGV[6]
-local FIRST_LIMIT_ARGUMENT = 7
+local reservation, stats_entry, task = reservations.find(ARGV[2]), ARGV[5], ARGV[7]
+local FIRST_LIMIT_ARGUMENT = 8
 if not reservation then
   return 0
 end
@@ -24,9 +25,15 @@ end
 if task ~= '' then
   call('ZADD', keys.paused_tasks, 'GT', until_ms, task)
 end
-if reservations.get_message(reservation) and not settlement.suspend(reservation, message) then
-  require('unique').retake(reservation, message)
-  settlement.throttle_first(reservation, message, ARGV[FIRST_LIMIT_ARGUMENT])
+local job = reservations.get_job(reservation)
+if job then
+  job.properties = ARGV[3]
+end
+if job and not settlement.suspend(reservation, job) then
+  if ARGV[6] == '1' then
+    require('unique').retake(job)
+  end
+  settlement.throttle_first(reservation, job, ARGV[FIRST_LIMIT_ARGUMENT])
 end
 stats.record(reservation.queue, stats_entry)
 settlement.release(reservation, true)

@@ -8,7 +8,7 @@ local reservations = require('reservations')
 local subqueues = require('subqueues')
 
 local queue, priority, tenant, cause, is_dry_run = ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6] == '1'
-if reservations.find(cause) or failed_jobs.get(queue, cause) then
+if reservations.find(cause) or failed_jobs.get(cause:sub(#constants.ID_SEPARATOR + 1)) then
   return nil
 end
 local is_orphaned = is_dry_run or subqueues.resume_sequence(queue, priority, tenant, cause)

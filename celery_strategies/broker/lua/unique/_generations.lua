@@ -3,7 +3,7 @@
 -- The key's hash exists only while one of its messages could still start. Fields:
 --   latest               the generation of the newest job
 --   started, started_id  the generation and the task id of the newest job that has started
---   job:<token>          one for each message that waits, runs, or is kept as failed
+--   job:<token>          the generation of each message that waits, runs, or is kept as failed
 local call = require('commands').call
 local clock = require('clock')
 local keys = require('keys')
@@ -16,16 +16,12 @@ local function extend(key, delay_ms)
   call('PEXPIRE', hash, math.max(call('PTTL', hash), clock.DAY_MS + math.ceil(delay_ms)))
 end
 
--- Return the generation for a key's new job. It is based on the time, so it also increases after the hash is gone.
-function generations.advance(key)
-  local generation = math.max(clock.now_ms, (tonumber(call('HGET', keys.generations(key), 'latest')) or 0) + 1)
-  call('HSET', keys.generations(key), 'latest', generation)
-  return generation
-end
-
--- Record that a message of a key exists, which may start after `delay_ms`.
-function generations.add_job(key, token, delay_ms)
-  call('HSET', keys.generations(key), 'job:' .. token, 1)
+-- Record a message of a key, which may start after `delay_ms`. It becomes the newest, unless it is the retry of the
+-- message with the token `retried`.
+function generations.add_job(key, token, delay_ms, retried)
+  local hash = keys.generations(key)
+  local generation = retried and call('HGET', hash, 'job:' .. retried) or call('HINCRBY', hash, 'latest', 1)
+  call('HSET', hash, 'job:' .. token, generation)
   extend(key, delay_ms)
 end
 
@@ -42,23 +38,17 @@ function generations.remove_job(key, token)
   end
 end
 
--- Record that a job starts, and return nil. If a later job of its key has started, return that job's task id instead.
-function generations.start(key, generation, task_id)
+-- Record that a message starts, and return nil. If a later job of its key has started, return that job's task id
+-- instead. A message whose generation is no longer known may start.
+function generations.start(key, token, task_id)
   local hash = keys.generations(key)
-  local latest, started, started_id = unpack(call('HMGET', hash, 'latest', 'started', 'started_id'))
-  if generation < (tonumber(started) or 0) then
+  local generation, started, started_id = unpack(call('HMGET', hash, 'job:' .. token, 'started', 'started_id'))
+  if not tonumber(generation) then
+    return nil
+  elseif tonumber(generation) < (tonumber(started) or 0) then
     return started_id or ''
   end
-  call(
-    'HSET',
-    hash,
-    'started',
-    generation,
-    'started_id',
-    task_id,
-    'latest',
-    math.max(generation, tonumber(latest) or 0)
-  )
+  call('HSET', hash, 'started', generation, 'started_id', task_id)
   extend(key, 0)
 end
 

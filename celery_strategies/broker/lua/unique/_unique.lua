@@ -1,39 +1,37 @@
 -- The keys of unique and debounced jobs.
 --
--- The message of such a job ends with a trailer: its key, a token, and its mode (see UniqueTrailer in `models`). The
--- key's hash names the one message that holds it, by its token. So only that message's end frees the key. Fields:
+-- The message of such a job has a claim: its key, a token, and its mode (see UniqueClaim in `models`). The key's hash
+-- names the one message that holds it, by its token. So only that message's end frees the key. Fields:
 --   token, id, queue   the message, its task id and its queue
+--   ref                the reference to the job, once it has a record
 --   list, listed_at    set while the message is in this list of Kombu's, from which a stock worker may take it unseen
 --   expires_at         when a worker would discard the job (ms)
 --   awaits_result      set if the running job's id had no result when it started; see await_result.lua
 --   calls              how many later calls the job stands for
 --   due_at, deadline   when a debounced job may start, and the latest such time (ms on the producers' clocks)
---   pending            the message of a debounced job's latest call, until it replaces the queued one
--- A queue's `unique_keys` lists its keys by their expiry, or as RESERVED while a slot holds the job. A hash with a
--- pending message has no expiry in Redis, so that it cannot be evicted. maintain_queues.lua deletes it instead.
+--   pending            the message of a debounced job's latest call, if that came after a slot had fetched the job
+-- A queue's `unique_keys` lists its keys by their expiry, or as RESERVED while a slot holds the job.
 local call = require('commands').call
 local clock = require('clock')
 local generations = require_lazily('generations')
+local jobs = require('jobs')
 local keys = require('keys')
+local scheduled = require_lazily('scheduled')
 
 local unique = {}
 
 -- Only a safeguard, against keys that were deleted from outside. Counts from the job's ETA, or its last move.
 local TTL_MS = 7 * clock.DAY_MS
 local RESERVED = 'inf'
-local MAX_TRAILER_BYTES = 120
 
--- Return the trailer of a message, or nil. Any other Kombu message ends with two braces, which is quick to see.
-function unique.get_trailer(message)
-  if message:byte(-2) ~= constants.TRAILER_BYTE then
-    return nil
-  end
-  return message:sub(-MAX_TRAILER_BYTES):match('"' .. constants.TRAILER_FIELD .. '": ?"(%x+ %x+ %a+)"}$')
+-- Return the key, the token and the mode of a claim, which may be nil.
+function unique.parse(claim)
+  return (claim or ''):match('^(%x+) (%x+) (%a+)$')
 end
 
--- Return the key of a trailer and the name of its hash, if the trailer's message holds the key. Else return nil.
-function unique.find(trailer)
-  local key, token = (trailer or ''):match('^(%x+) (%x+)')
+-- Return the key of a claim and the name of its hash, if the claim's message holds the key. Else return nil.
+function unique.find(claim)
+  local key, token = unique.parse(claim)
   if key and call('HGET', keys.unique(key), 'token') == token then
     return key, keys.unique(key)
   end
@@ -53,36 +51,20 @@ function unique.delete(key)
   call('DEL', keys.unique(key))
 end
 
--- Delete a key whose message is being deleted.
-function unique.discard(key)
-  generations.remove_job(key, call('HGET', keys.unique(key), 'token') or '')
-  unique.delete(key)
-end
-
--- Note that the message of a trailer can never start again. The trailer may be nil.
-function unique.on_deleted(trailer)
-  local key, token = (trailer or ''):match('^(%x+) (%x+) debounce$')
-  if key then
+-- Note that the message of a claim can never start again. The claim may be nil.
+function unique.on_deleted(claim)
+  local key, token, mode = unique.parse(claim)
+  if mode == 'debounce' then
     generations.remove_job(key, token)
   end
 end
 
--- Free the key of a trailer, if its message holds it. The trailer may be nil.
-function unique.release(trailer)
-  local key = unique.find(trailer)
+-- Free the key of a claim, if its message holds it. The claim may be nil.
+function unique.release(claim)
+  local key = unique.find(claim)
   if key then
     unique.delete(key)
   end
-end
-
--- Free a key whose message is left to stock workers. They cannot replace a debounced message that is in Kombu's list
--- already, so a later call follows it as a message of its own.
-function unique.hand_over(key)
-  local list, pending = unpack(call('HMGET', keys.unique(key), 'list', 'pending'))
-  if list and pending then
-    call('LPUSH', list, pending)
-  end
-  unique.delete(key)
 end
 
 -- Record that the job of a key waits in a queue, and restart the key's time to live, which begins after `delay_ms`.
@@ -94,77 +76,103 @@ function unique.set_queued(key, queue, delay_ms)
   end
   ttl_ms = math.max(ttl_ms, call('PTTL', hash), math.ceil(tonumber(due_at) or 0) - clock.now_ms + clock.DAY_MS)
   call('HSET', hash, 'queue', queue)
-  if call('HEXISTS', hash, 'pending') == 0 then
-    call('PEXPIRE', hash, ttl_ms)
-  end
+  call('PEXPIRE', hash, ttl_ms)
   call('ZADD', keys.unique_keys(queue), clock.now_ms + ttl_ms, key)
 end
 
+-- Give a new record the claim of its message, if that is well-formed.
+function unique.on_recorded(job, claim)
+  job.unique = type(claim) == 'string' and unique.parse(claim) and claim or nil
+  local key, hash = unique.find(job.unique)
+  if key then
+    call('HDEL', hash, 'list')
+    call('HSET', hash, 'ref', job.ref)
+  end
+end
+
+-- Note that a job has entered one of Kombu's lists. No later call could replace its message there.
+function unique.on_listed(job, list)
+  local key, hash = unique.find(job.unique)
+  if key and select(3, unique.parse(job.unique)) == 'debounce' then
+    unique.delete(key)
+  elseif key then
+    call('HSET', hash, 'list', list, 'listed_at', clock.now_ms)
+    call('HDEL', hash, 'ref')
+    unique.set_queued(key, job.queue)
+  end
+end
+
+-- Note that a slot reserves a job, and add its claim to the reservation.
+function unique.on_reserved(reservation, job)
+  local key, hash = unique.find(job.unique)
+  reservation.unique = job.unique
+  if key then
+    call('HDEL', hash, 'awaits_result')
+    unique.set_queued(key, job.queue)
+    call('ZADD', keys.unique_keys(job.queue), RESERVED, key)
+  end
+end
+
+-- Make a debounced job stand for a later call, by giving it that call's message.
+function unique.merge(job, message)
+  jobs.set_message(job, message)
+  job.merged, job.properties = true, nil
+  jobs.save(job)
+end
+
 -- Remove and return the pending message of a key's hash, or false.
-function unique.take_pending(hash)
+local function take_pending(hash)
   local pending = call('HGET', hash, 'pending')
   call('HDEL', hash, 'pending')
   return pending
 end
 
--- Note that a message is about to enter one of Kombu's lists. Returns the message to push, which is the latest.
-function unique.on_listed(message, queue, list)
-  local key, hash = unique.find(unique.get_trailer(message))
-  if not key then
-    return message
+-- Give a job the pending message of its key, and return whether there was one.
+function unique.merge_pending(job, hash)
+  local pending = take_pending(hash)
+  if pending then
+    unique.merge(job, pending)
   end
-  call('HSET', hash, 'list', list, 'listed_at', clock.now_ms)
-  unique.set_queued(key, queue)
-  return unique.take_pending(hash) or message
+  return pending and true
 end
 
--- Note that a message has left Kombu's list for a subqueue, where only these scripts can take it.
-function unique.on_classified(message)
-  local key, hash = unique.find(unique.get_trailer(message))
+-- Schedule a job that holds a debounce key for when the key says, and return whether it is such a job.
+function unique.reschedule(job)
+  local key, hash = unique.find(job.unique)
+  local due_at = key and call('HGET', hash, 'due_at')
+  if due_at then
+    unique.set_queued(key, job.queue)
+    scheduled.add(job, due_at)
+  end
+  return due_at and true
+end
+
+-- Let a debounced job start without waiting any longer.
+function unique.clear_delay(job)
+  local key, hash = unique.find(job.unique)
   if key then
-    call('HDEL', hash, 'list')
+    call('HDEL', hash, 'due_at')
   end
-end
-
--- Note that a slot reserves a message, and add its trailer to the reservation. Returns the latest message.
-function unique.on_reserved(reservation, message)
-  local trailer = unique.get_trailer(message)
-  local key, hash = unique.find(trailer)
-  -- The retry of a debounced job holds no key, but its end must be noted.
-  if key or trailer and trailer:find(' debounce$') then
-    reservation.unique = trailer
-  end
-  if not key then
-    return message
-  end
-  call('HDEL', hash, 'list', 'awaits_result')
-  unique.set_queued(key, reservation.queue)
-  call('ZADD', keys.unique_keys(reservation.queue), RESERVED, key)
-  return unique.take_pending(hash) or message
 end
 
 -- Note that a reservation is about to end, and that its job waits again unless unique.finish() has been called.
 function unique.on_settled(reservation)
-  local key = unique.find(reservation.unique)
-  if key and redis.call('HEXISTS', keys.unacked, reservation.tag) == 0 then
-    unique.delete(key) -- A stock worker has restored the message, so its place is unknown.
-  elseif key then
+  local key, hash = unique.find(reservation.unique)
+  local job = key and jobs.get(reservation.job)
+  if job then
+    unique.merge_pending(job, hash)
+  end
+  if key then
     unique.set_queued(key, reservation.queue)
   end
 end
 
--- Let a job that is unique until its start take its key again, because it will start over. A job that may resume or
--- expire cannot stand for a later call.
-function unique.retake(reservation, message)
-  local key, token = (unique.get_trailer(message) or ''):match('^(%x+) (%x+) start$')
-  local _, quote = message:find('"' .. constants.CHECKPOINT_PROPERTY .. '": {"state": "', 1, true)
-  local has_state = quote and message:sub(quote + 1, quote + 1) ~= '"'
-  if key and not has_state and call('EXISTS', keys.unique(key)) == 0 then
-    local messages = require('messages')
-    if type(messages.get_headers(message).expires) ~= 'string' then
-      call('HSET', keys.unique(key), 'token', token, 'id', messages.read_id(message) or '')
-      unique.set_queued(key, reservation.queue)
-    end
+-- Let a job that is unique until its start take its key again, because it will start over.
+function unique.retake(job)
+  local key, token, mode = unique.parse(job.unique)
+  if mode == 'start' and call('EXISTS', keys.unique(key)) == 0 then
+    call('HSET', keys.unique(key), 'token', token, 'id', jobs.get_id(job), 'ref', job.ref)
+    unique.set_queued(key, job.queue)
   end
 end
 
@@ -176,15 +184,26 @@ function unique.on_yielded(reservation)
   end
 end
 
+-- Schedule a debounced call as a job of its own, which holds the key of `claim` and has the task id `task_id`.
+function unique.schedule_call(queue, priority, message, claim, task_id)
+  local messages, options = require('messages'), require('queues').get_options(queue) or {}
+  local envelope = messages.decode(message)
+  local is_merged = envelope[constants.UNIQUE_FIELD] ~= claim or nil
+  envelope[constants.UNIQUE_FIELD] = claim
+  local job = jobs.create(queue, priority, message, envelope, task_id)
+  job.subqueue, job.unsorted = messages.read_headers(envelope, options), not options.tenant_header or nil
+  job.merged = is_merged
+  unique.reschedule(job)
+end
+
 -- Free the key of a reserved job that has ended. If the job was called again since its fetch and has not started, as
--- when it is kept as failed, that call is scheduled in its place. A message that `is_kept` may be retried later.
+-- when it is kept as failed, that call is scheduled in its place. A job that `is_kept` may be retried later.
 function unique.finish(reservation, is_kept)
   local key, hash = unique.find(reservation.unique)
-  local pending = key and unique.take_pending(hash)
+  local pending = key and take_pending(hash)
   if pending then
-    require('scheduled').add(reservation, pending, call('HGET', hash, 'due_at'))
-    unique.set_queued(key, reservation.queue)
-    return
+    local task_id = call('HGET', hash, 'id')
+    return unique.schedule_call(reservation.queue, reservation.priority, pending, reservation.unique, task_id)
   elseif key then
     unique.delete(key)
   end
@@ -193,16 +212,16 @@ function unique.finish(reservation, is_kept)
   end
 end
 
--- Pass up to `batch_size` keys of a queue's jobs that no slot holds to `release`, such as unique.discard. With
--- `until_ms`, only those that expire by then. Returns how many there were.
-function unique.release_queued(queue, batch_size, release, until_ms)
+-- Free up to `batch_size` keys of a queue's jobs that no slot holds. With `until_ms`, only those that expire by then.
+-- Returns how many there were.
+function unique.release_queued(queue, batch_size, until_ms)
   local index = keys.unique_keys(queue)
   local found = call('ZRANGEBYSCORE', index, '-inf', until_ms or '(' .. RESERVED, 'LIMIT', 0, batch_size)
   for _, key in ipairs(found) do
     call('ZREM', index, key)
     -- The key may have expired, and belong to a job of another queue by now.
     if call('HGET', keys.unique(key), 'queue') == queue then
-      release(key)
+      unique.delete(key)
     end
   end
   return #found

@@ -1,5 +1,5 @@
 -- Publish a unique or debounced job, unless another job holds its key. See _unique.lua.
--- ARGV: prefix, call (JSON; see UniqueCall in publish.py), message without its trailer
+-- ARGV: prefix, call (JSON; see UniqueCall in publish.py), message
 -- Returns: {the id of the job that stands for this call, that job's token if it runs and awaits its result, else ''}
 -- Errors: LAYOUT if the data layout has an unknown version
 -- Safe to repeat: a call whose message still holds the key adds nothing. As with any publish, a call that is repeated
@@ -7,11 +7,10 @@
 local clock = require('clock')
 local commands = require('commands')
 local generations = require_lazily('generations')
+local jobs = require('jobs')
 local keys = require('keys')
 local layout = require('layout')
-local queues = require('queues')
-local scans = require('scans')
-local scheduled = require('scheduled')
+local messages = require('messages')
 local stats = require('stats')
 local unique = require('unique')
 
@@ -29,33 +28,33 @@ local CLOCK_TOLERANCE_MS = 60000
 -- For how long a job in Kombu's list holds its key if nothing shows whether a stock consumer has taken the job.
 local MAX_LISTED_MS = 3600000
 
-local token, id, holder_queue, list, listed_at, expires_at, deadline, awaits_result =
-  unpack(call('HMGET', hash, 'token', 'id', 'queue', 'list', 'listed_at', 'expires_at', 'deadline', 'awaits_result'))
-local is_reserved = token and unique.is_reserved(key, holder_queue)
+local FIELDS = { 'token', 'id', 'queue', 'ref', 'list', 'listed_at', 'expires_at', 'deadline', 'awaits_result' }
+local token, id, holder_queue, ref, list, listed_at, expires_at, deadline, awaits_result =
+  unpack(call('HMGET', hash, unpack(FIELDS)))
+local is_reserved, holder = token and unique.is_reserved(key, holder_queue), ref and jobs.get(ref)
 
 -- Return whether the holder has left Kombu's list: the list is empty, or its next message is much younger. If that
 -- message does not show its age, the holder is presumed to have left after some time.
 local function has_left_list()
   local next_message = commands.call_list('LINDEX', list, -1)
-  local pattern = '"' .. constants.SENT_AT_PROPERTY .. '": ?([%d.]+)'
-  local sent_at = next_message and tonumber(next_message:sub(-1000):match(pattern))
-  if sent_at and 1000 * sent_at <= listed_at + CLOCK_TOLERANCE_MS then
-    return false
-  elseif next_message and not sent_at then
-    return clock.now_ms > listed_at + MAX_LISTED_MS
+  local sent_at = next_message and tonumber(messages.decode(next_message).properties[constants.SENT_AT_PROPERTY])
+  if sent_at then
+    return 1000 * sent_at > listed_at + CLOCK_TOLERANCE_MS
   end
-  for priority = 0, constants.LAST_PRIORITY do
-    local kombu_list, scanned = scans.get_lists(holder_queue, 'kombu', priority)
-    if kombu_list == list then
-      return call('EXISTS', scanned) == 0 -- An operator's scan moves messages there.
-    end
+  return not next_message or clock.now_ms > listed_at + MAX_LISTED_MS
+end
+
+-- Return whether the holder is revoked, or its record was deleted from outside.
+local function is_void()
+  if ref then
+    return not holder or holder.revoked
   end
-  return true
+  return (tonumber(call('ZSCORE', keys.revoked, id)) or 0) > math.min(clock.now_seconds, (listed_at or 0) / 1000)
 end
 
 -- Return whether a job holds the key that is not revoked, and is running or still going to run.
 local function is_held()
-  if not token or call('ZSCORE', keys.revoked, id) then
+  if not token or is_void() then
     return false
   elseif is_reserved then
     return token ~= request.finished_token
@@ -66,20 +65,29 @@ local function is_held()
   return not (expires_early or list and has_left_list())
 end
 
--- Return the message with its trailer. A debounced message has placeholders for its task id and its generation,
--- which is new for every call.
-local function build_message(message_token, task_id)
-  if request.id_placeholder then
-    message = message:gsub('"' .. request.id_placeholder .. '"', function()
-      return cjson.encode(task_id)
-    end)
+-- Return the token of the running job that has published this retry, or nil.
+local function find_retried_token()
+  for _, job in ipairs(jobs.find(request.id)) do
+    if job.state == models.RecordState.RUNNING then
+      return (select(2, unique.parse(job.unique)))
+    end
   end
-  if request.mode == 'debounce' and request.kind ~= 'retry' then
-    message = message:gsub('"generation' .. request.token .. '"', ('%.0f'):format(generations.advance(key)))
-    generations.add_job(key, message_token, request.delay_ms)
+end
+
+-- Make the debounced job that holds the key stand for this call, and wait again.
+local function merge_call()
+  local due_at = math.min(request.now_ms + request.delay_ms, tonumber(deadline) or math.huge)
+  call('HSET', hash, 'due_at', due_at)
+  generations.add_job(key, token, request.delay_ms)
+  if is_reserved then
+    call('HSET', hash, 'pending', message)
+    return
   end
-  local trailer = key .. ' ' .. message_token .. ' ' .. request.mode
-  return message:sub(1, -2) .. ', "' .. constants.TRAILER_FIELD .. '": "' .. trailer .. '"}'
+  unique.merge(holder, message)
+  if holder.state == models.RecordState.SCHEDULED then
+    jobs.unfile(holder)
+    unique.reschedule(holder)
+  end
 end
 
 -- Make this call's message the holder of the key.
@@ -107,30 +115,25 @@ local is_taken = is_held()
 if is_taken and request.kind == 'call' then
   call('HINCRBY', hash, 'calls', 1)
   if request.mode == 'debounce' then
-    local due_at = math.min(request.now_ms + request.delay_ms, tonumber(deadline) or math.huge)
-    call('HSET', hash, 'pending', build_message(token, id), 'due_at', due_at)
-    call('PERSIST', hash)
-    call('ZADD', keys.unique_keys(holder_queue), 'GT', clock.now_ms + clock.DAY_MS + math.ceil(request.delay_ms), key)
+    merge_call()
   end
   stats.record(queue, '0 merged::' .. request.task:sub(1, constants.MAX_TASK_NAME_BYTES))
   return { id, is_reserved and awaits_result and token or '' }
 end
 
+if request.mode == 'debounce' then
+  generations.add_job(key, request.token, request.delay_ms, request.kind == 'retry' and find_retried_token())
+end
 if request.mode == 'debounce' and request.kind == 'call' then
   take_key()
   local due_at = request.now_ms + request.delay_ms
   call('HSET', hash, 'due_at', due_at, 'deadline', request.max_wait_ms and request.now_ms + request.max_wait_ms or '')
-  local first = build_message(request.token, request.id)
-  local tenant = require('messages').read_headers(first, queues.get_options(queue) or {})
-  scheduled.add({ queue = queue, priority = request.priority, subqueue = tenant, tag = request.token }, first, due_at)
+  unique.schedule_call(queue, request.priority, message, key .. ' ' .. request.token .. ' debounce', request.id)
   require('markers').set(queue, models.Marker.TIMER) -- An idle worker then plans the promotion.
   return { request.id, '' }
 end
 local destination = keys.kombu_list(queue, request.priority)
-redis.call('LPUSH', destination, build_message(request.token, request.id))
-if request.mode == 'debounce' and request.kind == 'retry' then
-  generations.add_job(key, request.token, request.delay_ms or 0)
-end
+redis.call('LPUSH', destination, message)
 if should_take_key(is_taken) then
   take_key()
   call('HSET', hash, 'list', destination, 'listed_at', clock.now_ms)

@@ -1,0 +1,30 @@
+-- Undo adopt.lua in a queue without tenants: return a batch of jobs to the front of Kombu's list, the last one first.
+-- ARGV: prefix, queue, priority, batch size
+-- Returns: the number of jobs moved
+-- Safe to repeat: call it until it returns 0.
+local budget = require('budget')
+local call = require('commands').call
+local ids = require('ids')
+local jobs = require('jobs')
+local keys = require('keys')
+local limits = require('limits')
+local queues = require('queues')
+local subqueues = require('subqueues')
+
+local queue, priority, moved = ARGV[2], ARGV[3], 0
+if (queues.get_options(queue) or {}).tenant_header then
+  return 0
+end
+local key = keys.jobs(queue, priority, ids.NO_TENANT)
+for _, ref in ipairs(call('ZREVRANGEBYSCORE', key, '+inf', constants.DUE_BELOW, 'LIMIT', 0, ARGV[4])) do
+  local job = budget.has_remaining() and jobs.get(ref)
+  if not job then
+    break
+  end
+  subqueues.remove(job)
+  subqueues.return_to_kombu(job, true)
+  moved = moved + 1
+end
+subqueues.unlist_if_empty(queue, priority, ids.NO_TENANT)
+limits.finish()
+return moved

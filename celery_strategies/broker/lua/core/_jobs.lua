@@ -1,0 +1,172 @@
+-- The records of jobs. A job gets one when a script takes its message out of Kombu's list, and loses it when the job
+-- is deleted or returns there. The hash `messages` has the message, and the hash `records` a JSON object:
+--   state           a RecordState in `models`, which says where the one reference to the record is
+--   queue, priority
+--   subqueue        where the job waits or has last waited; absent if it came straight from Kombu's list
+--   unsorted        true if the job's tenant was not read, because its queue had no tenants
+--   tag             the delivery tag of its last reservation
+--   member          its member of a sorted set: see jobs.file()
+--   unique          its claim to a unique key: see _unique.lua
+--   crashes         how many processes have died while they ran it
+--   for_kombu       true if it goes to Kombu's list when it is due
+--   front           true if it leaves the outbox for the front of that list
+--   unknown_since   since when only workers that do not know its task have fetched it (ms)
+--   failure, worker, kind, size   see _failed_jobs.lua and _retention.lua
+-- These fields are changes to the message, which JobRecord in `models` applies:
+--   redelivered_at  when the job has returned after a start (ms)
+--   properties      JSON with the job's checkpoint and the times of its back-off
+--   merged          true if the message is that of a later call of a debounced job
+--   revoked
+--
+-- Both hashes have a job under its reference, which in Lua is the field `ref`. That is the task id. Ids repeat, as in a
+-- retry. So if the id is taken, the reference is '<id>\0<stamp>', and the sorted set `repeats` lists it.
+local clock = require('clock')
+local commands = require('commands')
+local ids = require('ids')
+local keys = require('keys')
+local messages = require('messages')
+
+local call = commands.call
+
+local jobs = {}
+
+-- Return text that sorts after every earlier result.
+local function get_stamp()
+  this_call.stamps = (this_call.stamps or 0) + 1
+  return ('%s%04d'):format(clock.now_us, this_call.stamps)
+end
+
+-- Return whether a revoke applies to a message. It does even after its expiry if the message was published before.
+local function is_revoked(task_id, envelope)
+  local expires_at = tonumber(call('ZSCORE', keys.revoked, task_id))
+  local sent_at = expires_at and tonumber(envelope.properties[constants.SENT_AT_PROPERTY])
+  return expires_at and math.min(clock.now_seconds, sent_at or math.huge) < expires_at
+end
+
+-- Store a message, and return its new record. The caller must give the job a place, which saves the record. `envelope`
+-- is the decoded message. `task_id` is by default the message's own.
+function jobs.create(queue, priority, message, envelope, task_id)
+  task_id = task_id or messages.read_id(message, envelope)
+  local job = { ref = task_id, queue = queue, priority = '' .. priority }
+  while call('HSETNX', keys.messages, job.ref, message) == 0 do
+    job.ref = task_id .. '\0' .. get_stamp()
+  end
+  if job.ref ~= task_id then
+    call('ZADD', keys.repeats, '0', job.ref)
+  end
+  local crashes = tonumber(envelope.properties[constants.CRASHES_PROPERTY]) or 0
+  job.crashes = crashes > 0 and crashes < math.huge and crashes or nil
+  job.revoked = is_revoked(task_id, envelope) or nil
+  if envelope[constants.UNIQUE_FIELD] then
+    require('unique').on_recorded(job, envelope[constants.UNIQUE_FIELD])
+  end
+  return job
+end
+
+-- Return a record, or nil if there is none.
+function jobs.get(ref)
+  local job = commands.decode(call('HGET', keys.records, ref), keys.records)
+  if job then
+    job.ref = ref
+  end
+  return job
+end
+
+-- Return the record for a reference that a queue holds. If the record was deleted from outside, make one from the
+-- message. If that is gone too, return nil.
+function jobs.resolve(ref, queue, priority)
+  return jobs.get(ref)
+    or call('HEXISTS', keys.messages, ref) == 1 and { ref = ref, queue = queue, priority = '' .. priority }
+    or nil
+end
+
+-- Return the records with a task id.
+function jobs.find(task_id)
+  local found = { jobs.get(task_id) }
+  for _, ref in ipairs(call('ZRANGEBYLEX', keys.repeats, '[' .. task_id .. '\0', '(' .. task_id .. '\1')) do
+    found[#found + 1] = jobs.get(ref)
+  end
+  return found
+end
+
+-- Return a job's task id.
+function jobs.get_id(job)
+  return job.ref:match('^%Z*')
+end
+
+-- Return a job's message. It is empty if it was deleted from outside, so that a slot keeps the job as failed.
+function jobs.get_message(job)
+  return call('HGET', keys.messages, job.ref) or ''
+end
+
+-- Replace a job's message.
+function jobs.set_message(job, message)
+  call('HSET', keys.messages, job.ref, message)
+end
+
+-- Return whether a job's message alone would not describe the job.
+function jobs.has_changes(job)
+  return job.redelivered_at or job.properties or job.merged or job.revoked
+end
+
+-- Return a digest that changes with a job's record and its message. JobRecord.digest is the Python side.
+function jobs.get_digest(job)
+  return redis.sha1hex(call('HGET', keys.records, job.ref) .. jobs.get_message(job))
+end
+
+-- Store a record, and return it as JSON.
+function jobs.save(job)
+  local ref = job.ref
+  job.ref = nil
+  local encoded = cjson.encode(job)
+  job.ref = ref
+  call('HSET', keys.records, ref, encoded)
+  return encoded
+end
+
+-- Delete a record and its message. The caller must have removed the reference.
+function jobs.delete(ref)
+  call('HDEL', keys.records, ref)
+  call('HDEL', keys.messages, ref)
+  if ref:find('\0', 1, true) then
+    call('ZREM', keys.repeats, ref)
+  end
+end
+
+-- Return the key of the sorted set with a queue's scheduled, failed or succeeded jobs.
+function jobs.get_set(queue, state)
+  if state == models.RecordState.SCHEDULED then
+    return keys.scheduled(queue)
+  end
+  return state == models.RecordState.FAILED and keys.failed(queue) or keys.succeeded(queue)
+end
+
+-- Return the member of the queue's `by_tenant` for a job in such a set.
+local function get_tenant_member(job)
+  local tenant = job.unsorted and ids.ALL_TENANTS or ids.parse_subqueue(job.subqueue)
+  return ids.tenant_index(tenant, job.state) .. job.member
+end
+
+-- Make a job scheduled, failed or succeeded, and save it. The members of those sets are '<time>:<stamp> <reference>'.
+-- They have equal scores, so jobs are sorted by their time in microseconds, and equal times by arrival.
+function jobs.file(job, state, time_ms)
+  job.state, job.member = state, ('%018.0f:%s %s'):format(1000 * math.max(0, time_ms), get_stamp(), job.ref)
+  call('ZADD', jobs.get_set(job.queue, state), '0', job.member)
+  call('ZADD', keys.by_tenant(job.queue), '0', get_tenant_member(job))
+  jobs.save(job)
+end
+
+-- Undo jobs.file(). The caller must delete the job, or give it another place.
+function jobs.unfile(job)
+  call('ZREM', jobs.get_set(job.queue, job.state), job.member)
+  call('ZREM', keys.by_tenant(job.queue), get_tenant_member(job))
+  job.member = nil
+end
+
+-- Return the time (ms) and the reference in a member of such a set. A malformed member has the time 0.
+function jobs.parse_member(member)
+  local time_us, ref = member:match('^(%d+):%d+ (.*)$')
+  return (time_us or 0) / 1000, ref or member
+end
+
+return jobs

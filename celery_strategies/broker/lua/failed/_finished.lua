@@ -1,0 +1,130 @@
+-- Keep the records of failed and succeeded jobs, and drop those that exceed the retention. See _retention.lua.
+local clock = require('clock')
+local commands = require('commands')
+local ids = require('ids')
+local jobs = require('jobs')
+local keys = require('keys')
+local messages = require('messages')
+local reservations = require('reservations')
+local retention = require('retention')
+local subqueues = require_lazily('subqueues')
+local workers = require('workers')
+
+local call = commands.call
+
+local finished = {}
+
+-- How many jobs one call may drop. A later call continues.
+local MAX_EVICTIONS = 100
+-- Celery cuts the arguments that it logs at this length, but a producer may pass its own text.
+local MAX_HEADER_BYTES = 1024
+
+-- Delete the keys that a departed worker's broadcast queue has kept for the sake of its failed jobs, once none is left.
+local function delete_if_abandoned(queue)
+  local worker_id = ids.parse_broadcast_queue(queue)
+  -- The list has the copies that an operator has retried.
+  if worker_id and call('EXISTS', keys.failed(queue), keys.worker(worker_id), keys.kombu_list(queue, 0)) == 0 then
+    call('DEL', keys.state(queue), keys.marker(queue))
+    call('HDEL', keys.queues, queue)
+  end
+end
+
+-- Remove every reference to a finished job. Returns whether an ordered sequence has waited for it, and now goes on.
+function finished.unlist(job)
+  retention.set_kind(job, nil)
+  jobs.unfile(job)
+  call('ZREM', keys.unreported(job.queue), job.ref)
+  delete_if_abandoned(job.queue)
+  return job.failure
+    and job.failure.stops
+    and subqueues.resume_sequence(job.queue, job.priority, (ids.parse_subqueue(job.subqueue)), ids.failure(job.ref))
+end
+
+-- Delete a finished job.
+function finished.delete(job)
+  finished.unlist(job)
+  jobs.delete(job.ref)
+  if job.unique then
+    require('unique').on_deleted(job.unique)
+  end
+end
+
+-- Delete a job that exceeds the retention. A failed one counts as dropped, and workers log a protected one.
+local function evict(job, kind)
+  if kind == 'protected' then
+    commands.report('Dropping failed jobs of queue ' .. job.queue .. '. See `celery strategies retention`')
+  end
+  if job.failure then
+    call('HINCRBY', keys.state(job.queue), 'evicted', 1)
+  end
+  finished.delete(job)
+end
+
+-- Drop jobs while a queue exceeds its retention, or all queues together take too much memory. By default, any number of
+-- jobs may have succeeded. Returns false if a later call must continue.
+function finished.trim(queue, max_succeeded)
+  while true do
+    local surplus_queue, kind = retention.find_surplus(queue, max_succeeded or math.huge)
+    if not kind then
+      return true
+    elseif (this_call.evictions or 0) >= MAX_EVICTIONS then
+      return false
+    end
+    this_call.evictions = (this_call.evictions or 0) + 1
+    local key = retention.get_set(surplus_queue, kind)
+    local member = call('ZRANGE', key, '0', '0')[1] or ''
+    local job = jobs.get((select(2, jobs.parse_member(member))))
+    if job and job.member == member and job.kind == kind then
+      evict(job, kind)
+    else -- Keys were changed from outside.
+      call('ZREM', key, member)
+      retention.record(surplus_queue, kind, 0)
+    end
+  end
+end
+
+-- Count a finished job as one kind, save it, and apply the retention.
+function finished.keep(job, kind, max_succeeded)
+  if retention.is_too_large(job, kind) then
+    return evict(job, kind)
+  end
+  retention.set_kind(job, kind)
+  jobs.save(job)
+  finished.trim(job.queue, max_succeeded)
+end
+
+-- Replace a job's message with one that has only the job's id, its time of publication, and the named headers. Returns
+-- the size of that.
+function finished.strip(job, envelope, names)
+  local headers = { id = jobs.get_id(job) }
+  for _, name in ipairs(names) do
+    local value = envelope.headers[name]
+    if type(value) == 'string' then
+      headers[name] = value:sub(1, MAX_HEADER_BYTES)
+    elseif type(value) == 'number' and math.abs(value) < math.huge then
+      headers[name] = value
+    end
+  end
+  local sent_at = tonumber(envelope.properties[constants.SENT_AT_PROPERTY])
+  local properties = { [constants.SENT_AT_PROPERTY] = sent_at and tostring(sent_at) }
+  local message = cjson.encode({ body = '', headers = headers, properties = properties })
+  jobs.set_message(job, message)
+  job.unique, job.properties, job.merged, job.redelivered_at = nil, nil, nil, nil
+  return #message
+end
+
+-- Keep a reserved job that has succeeded, without its body. Its worker says how many of those a queue keeps, and which
+-- tasks have private arguments.
+function finished.add_success(job)
+  local info = workers.get_info((reservations.parse_tag(job.tag)))
+  local envelope = messages.decode(jobs.get_message(job))
+  local names = { 'task', 'root_id', 'group', 'retries', 'argsrepr', 'kwargsrepr' }
+  for _, task in ipairs(info.private_tasks or {}) do
+    names = task == envelope.headers.task and { unpack(names, 1, 4) } or names
+  end
+  job.size, job.worker, job.revoked = finished.strip(job, envelope, names), info.name, nil
+  jobs.file(job, models.RecordState.SUCCEEDED, clock.precise_ms)
+  finished.keep(job, 'succeeded', info.keep_succeeded)
+end
+
+return finished

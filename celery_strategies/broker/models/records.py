@@ -1,0 +1,130 @@
+"""The record that a job has outside Kombu's lists. ``lua/core/_jobs.lua`` describes its fields."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from enum import Enum
+from typing import Any, NamedTuple
+
+from celery_strategies.broker.constants import (
+    CHECKPOINT_PROPERTY,
+    CRASHES_PROPERTY,
+    REDELIVERED_AT_FIELD,
+    UNIQUE_FIELD,
+)
+from celery_strategies.broker.models.ids import DeliveryTag, SubqueueId
+from celery_strategies.broker.models.messages import Envelope
+
+#: Where the task id is in the message of a call.
+ID_FIELDS = (("headers", "id"), ("headers", "root_id"), ("properties", "correlation_id"))
+#: The fields for which ``jobs.has_changes`` is true.
+CHANGES = frozenset(("redelivered_at", "properties", "merged", "revoked"))
+#: Any worker discards a message with this ``expires``, and records it as revoked.
+LONG_AGO = "2000-01-01T00:00:00+00:00"
+
+
+class RecordState(Enum):
+    """Where the reference to a record is."""
+
+    #: In a subqueue.
+    QUEUED = "queued"
+    #: In a reservation.
+    RUNNING = "running"
+    #: In the list of jobs that are on their way back to Kombu's lists.
+    OUTBOX = "outbox"
+    #: These three are in the queue's sorted set of the same name.
+    SCHEDULED = "scheduled"
+    FAILED = "failed"
+    SUCCEEDED = "succeeded"
+
+
+class JobRecord(NamedTuple):
+    """A record with its message."""
+
+    reference: bytes
+    #: The record as stored, and decoded.
+    encoded: bytes
+    fields: dict[str, Any]
+    #: As published. See :meth:`render`.
+    message: bytes
+
+    @classmethod
+    def parse(cls, reference: bytes, encoded: bytes, message: bytes) -> JobRecord:
+        """Decode a record. A tenant from a foreign producer need not be valid UTF-8."""
+        return cls(reference, encoded, json.loads(encoded.decode(errors="replace")), message)
+
+    @property
+    def id(self) -> str:
+        """The task id."""
+        return self.reference.partition(b"\0")[0].decode(errors="replace")
+
+    @property
+    def state(self) -> RecordState:
+        """Where the job is."""
+        return RecordState(self.fields["state"])
+
+    @property
+    def subqueue(self) -> SubqueueId:
+        """Where the job waits, or has last waited."""
+        return SubqueueId.parse(self.fields.get("subqueue", ""))
+
+    @property
+    def tag(self) -> DeliveryTag:
+        """The last reservation of a job that is running or finished."""
+        return DeliveryTag.parse(self.fields["tag"])
+
+    @property
+    def time(self) -> float:
+        """When a scheduled job is due, or a finished one has ended, as a Unix time in seconds."""
+        return parse_member(self.fields["member"].encode())[0]
+
+    @property
+    def digest(self) -> str:
+        """What a script compares to see that the job has not changed since it was read."""
+        return hashlib.sha1(self.encoded + self.message, usedforsecurity=False).hexdigest()
+
+    def render(self, *, for_kombu: bool = False) -> bytes:
+        """Return the message with the record's changes. One that is not a Kombu envelope is returned as it is.
+
+        Args:
+            for_kombu: Whether the message replaces the record. If the job is revoked, the message has then expired.
+        """
+        if CHANGES.isdisjoint(self.fields):
+            return self.message
+        try:
+            # Not Kombu's decoder, so that typed values stay as they are.
+            envelope = json.loads(self.message)
+            self._apply_changes(envelope)
+            if for_kombu and "revoked" in self.fields:
+                envelope["headers"]["expires"] = LONG_AGO
+                envelope["properties"].pop(CHECKPOINT_PROPERTY, None)  # Or it would resume.
+        except (AttributeError, KeyError, TypeError, ValueError, RecursionError):
+            return self.message
+        return json.dumps(envelope).encode()
+
+    def _apply_changes(self, envelope: Envelope) -> None:
+        """Write the record's changes into its decoded message."""
+        fields, properties = self.fields, envelope["properties"]
+        properties.update(json.loads(fields.get("properties", "{}")))
+        if "crashes" in fields:
+            properties[CRASHES_PROPERTY] = fields["crashes"]
+        if "redelivered_at" in fields and isinstance(info := properties.get("delivery_info"), dict):
+            info.update({"redelivered": True, REDELIVERED_AT_FIELD: fields["redelivered_at"]})
+        if "merged" in fields:
+            own_id, envelope[UNIQUE_FIELD] = envelope["headers"]["id"], fields["unique"]
+            for section, name in ID_FIELDS:
+                if envelope[section].get(name) == own_id:
+                    envelope[section][name] = self.id
+
+
+def parse_member(member: bytes) -> tuple[float, bytes]:
+    """Return the Unix time in seconds and the reference in a member of a scheduled, failed or succeeded set."""
+    position, _, reference = member.partition(b" ")
+    time_us = position.partition(b":")[0]
+    return int(time_us) // 1000 / 1000 if time_us.isdigit() else 0, reference
+
+
+def format_time_bound(seconds: float) -> str:
+    """Return the lexicographical bound below which such members have a time of up to *seconds*."""
+    return f"({round(1000 * seconds) * 1000 + 1:018d}"
