@@ -28,7 +28,7 @@ from kombu import Connection
 from benchmarks.tables import format_table, write_sections
 from benchmarks.workers import STARTS_KEY, run_redis, run_worker
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
-from celery_strategies.broker.operations.lookup import count_backlog
+from celery_strategies.broker.operations.backlog import count_backlog
 from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.usage.storage import get_usage

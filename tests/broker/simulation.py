@@ -27,7 +27,7 @@ from celery_strategies.broker.models import (
     UniqueTrailer,
     WorkerInfo,
 )
-from celery_strategies.broker.operations.lookup import count_backlog
+from celery_strategies.broker.operations.backlog import count_backlog
 from celery_strategies.broker.publish import UniqueCall
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
