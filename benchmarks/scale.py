@@ -30,6 +30,7 @@ from benchmarks.workers import STARTS_KEY, run_redis, run_worker
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.backlog import count_backlog
 from celery_strategies.broker.operations.store import open_store
+from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.usage.storage import get_usage
 from celery_strategies.cluster.stores import open_partitions
@@ -125,7 +126,9 @@ def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 40) ->
         before, start = get_redis_cpu_time(server), time.monotonic()
         run_until(start + seconds)
         share = (get_redis_cpu_time(server) - before) / (time.monotonic() - start)
-        assert server.client.hlen("unacked") == workers * slots, "a worker has lost its lease"
+        registered = get_workers(sidecars[0].context.store, time.time())
+        held = sum(len(each.running_jobs) for each in registered if each.is_alive)
+        assert held == workers * slots, "a worker has lost its lease"
         stats: Any = server.client.info("commandstats")
         # The time of a script includes that of its commands.
         busy_us = sum(

@@ -19,7 +19,7 @@ from celery_strategies.admin.checks.crowding import find_crowding
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.formatting import OTHERS
-from celery_strategies.admin.snapshot import JobState, Partition, Queue, Snapshot
+from celery_strategies.admin.snapshot import COUNTED_STATES, Partition, Queue, Snapshot
 from celery_strategies.broker.usage.models import BOUNDS, Histogram, OutcomeKind, Usage
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 
@@ -215,7 +215,7 @@ class MetricsCollector(Collector):
 
     def _iter_queue_samples(self, snapshot: Snapshot, queue: Queue) -> Iterator[_Sample]:
         """Yield the samples of one queue and its tenants."""
-        for state in JobState:
+        for state in COUNTED_STATES:
             yield "jobs", (queue.name, state.value), queue.counts[state]
         yield "slots_wanted", (queue.name,), _count_wanted_slots(snapshot, queue)
         oldest = min((job.started_at for job in queue.running_jobs), default=snapshot.now)

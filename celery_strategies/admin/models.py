@@ -133,7 +133,8 @@ class JobSelector:
         ids: Any of these ids.
         root_id: The id of the first job of a workflow: of a chain, or the jobs that a job has published. A group
             or chord that no job has published has no root, so pass the id of its `GroupResult`.
-        arguments: Words that all occur in the job's arguments as Celery logs them, ignoring case.
+        arguments: Words that all occur in the job's arguments as Celery logs them, or in its task's name, in any case.
+            `query 548` finds `run_query(548)` and `run(query_id=548)`. Words match whole, so not `run_query(15480)`.
         error: The name of an exception class, in which `*` matches any text. Only failed jobs have one.
         reason: Text that a failed job's reason contains, ignoring case.
         worker: The name of the worker that runs the job, or on which it has ended.
@@ -170,7 +171,7 @@ class JobSelector:
             if name in ("older_than", "newer_than"):
                 if not isinstance(value, int | float) or not 0 <= value < math.inf:
                     raise ValueError(f"{name} = {value!r}: must be a number of seconds")
-            elif not value or (name == "arguments" and str(value).isspace()):
+            elif not value or (name == "arguments" and not _compile_words(str(value))):
                 raise ValueError(f"{name} must not be empty")
             elif isinstance(value, str) == (name in ("states", "ids")):
                 kind = "a list" if name in ("states", "ids") else "a string"
@@ -217,7 +218,7 @@ class JobSelector:
             and self.worker in (None, job.worker)
             and (self.states is None or job.state in self.states)
             and (self.ids is None or job.id in self.ids)
-            and _has_words(job.arguments, self.arguments)
+            and _has_words(job, self.arguments)
             and _matches_pattern(self.task, job.task)
             and _matches_pattern(self.error, failure.error if failure else None)
             and (not self.reason or (failure and self.reason.lower() in failure.reason.lower()))
@@ -231,9 +232,18 @@ class JobSelector:
         return (self.older_than or 0) <= age and (self.newer_than is None or age < self.newer_than)
 
 
-def _has_words(text: str | None, words: str | None) -> bool:
-    """Return whether a text contains each of some words, ignoring case."""
-    return all(word in (text or "").casefold() for word in (words or "").casefold().split())
+def _has_words(job: Job, words: str | None) -> bool:
+    """Return whether each of some words is in a job's arguments or its task's name. Any job matches None."""
+    text = f"{job.task or ''} {job.arguments or ''}".casefold() if words else ""
+    return all(word.search(text) for word in _compile_words(words or ""))
+
+
+@lru_cache(maxsize=16)
+def _compile_words(words: str) -> list[re.Pattern[str]]:
+    """Split a text, which may be written as a call. A word cannot begin or end between two letters or digits."""
+    edge = "(?:(?<![a-z0-9])|(?![a-z0-9]))"
+    parts = re.findall(r"[^\s=,()]+", words.casefold())
+    return [re.compile(edge + re.escape(word) + edge) for word in parts]
 
 
 def _matches_pattern(pattern: str | None, name: str | None) -> bool:

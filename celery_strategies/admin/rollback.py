@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
+from collections.abc import Collection
 from dataclasses import replace
 
 from celery_strategies.admin.snapshot import Snapshot
@@ -32,6 +34,12 @@ def await_heartbeats(store: PartitionStore) -> None:
         if time.monotonic() > deadline:
             return
         time.sleep(POLL_INTERVAL)
+
+
+def count_held_jobs(store: PartitionStore, queues: Collection[str]) -> Counter[str]:
+    """Return by worker name how many jobs of some queues are running. This loads no deleted Redis Function."""
+    jobs = (job for worker in get_workers(store, get_time(store)) for job in worker.running_jobs)
+    return Counter(job.worker for job in jobs if job.queue in queues)
 
 
 def validate_rollback(snapshot: Snapshot, queue: str) -> None:

@@ -46,6 +46,8 @@ class JobState(str, Enum):
 QUEUED_STATES = frozenset((JobState.WAITING, JobState.THROTTLED, JobState.PAUSED))
 #: The states of the jobs that have ended, and are kept.
 FINISHED_STATES = (JobState.FAILED, JobState.SUCCEEDED)
+#: The states that tables and metrics count. The number of kept succeeded jobs would be mistaken for throughput.
+COUNTED_STATES = tuple(state for state in JobState if state is not JobState.SUCCEEDED)
 
 
 class Wait(NamedTuple):
@@ -124,6 +126,7 @@ class JobCounts:
     paused: int
     running: int
     failed: int
+    #: Only those that are kept.
     succeeded: int = 0
 
     @classmethod

@@ -8,6 +8,7 @@ import click
 
 from celery_strategies.admin import Change, Client
 from celery_strategies.admin.formatting import format_count, format_duration
+from celery_strategies.admin.rollback import count_held_jobs
 from celery_strategies.cli.options import (
     Duration,
     force_option,
@@ -96,12 +97,17 @@ def limit(client: Client, reset: bool, **options: Any) -> None:
 def rollback(client: Client, queue: str | None = None) -> None:
     """Make the jobs of all queues, or of one, visible to stock Celery workers.
 
-    First stop the workers that consume them with -P strategies.
+    First tell the workers that consume them with -P strategies to stop. They may still be finishing their jobs.
     """
     with show_progress("Moving jobs"):
         moved = client.roll_back() if queue is None else client.roll_back(queue)
     for name, count in moved.items():
         print_line(f"{format_count(count)} moved. Stock workers can now see all jobs of {name}")
+    for name, count in count_held_jobs(client.store, moved).items():
+        print_line(
+            f"{name} is stopping, and still runs {format_count(count)}. If it is killed before it has finished, "
+            "run rollback again: no stock worker recovers its jobs"
+        )
 
 
 @click.command(epilog=format_example("retention --jobs 50000 --age 60d"))

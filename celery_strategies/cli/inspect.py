@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import time
-from dataclasses import asdict
 from itertools import islice
 
 import click
 
-from celery_strategies.admin import COUNTERS, Client, JobState, Snapshot, Stats, check_jobs
+from celery_strategies.admin import COUNTERS, Client, Snapshot, Stats, check_jobs
 from celery_strategies.admin.formatting import (
     UNKNOWN,
     format_age,
@@ -25,7 +24,7 @@ from celery_strategies.admin.formatting import (
     format_time,
     format_wait,
 )
-from celery_strategies.admin.snapshot import Activity, Partition, Queue, Task
+from celery_strategies.admin.snapshot import COUNTED_STATES, Activity, Partition, Queue, Task
 from celery_strategies.cli.options import json_option, max_rows_option, pass_client
 from celery_strategies.cli.output import Cell, print_findings, print_json, print_table
 from celery_strategies.errors import truncate_line
@@ -66,7 +65,7 @@ def _print_status_json(snapshot: Snapshot) -> None:
     """Print the queues, tasks and workers as JSON."""
     queues = {
         queue.name: {
-            **asdict(queue.counts),
+            **_serialize_counts(queue),
             "ready": snapshot.count_ready_jobs(queue),
             "consumers": [worker.name for worker in queue.consumers],
             "standby": [worker.name for worker in queue.standby],
@@ -93,6 +92,11 @@ def _print_status_json(snapshot: Snapshot) -> None:
     print_json({**status, "partitions": partitions} if partitions else status)
 
 
+def _serialize_counts(queue: Queue) -> dict[str, int]:
+    """Return the number of a queue's jobs by state."""
+    return {state.value: queue.counts[state] for state in COUNTED_STATES}
+
+
 def _serialize_partition(partition: Partition) -> dict[str, object]:
     """Return a partition as JSON data."""
     snapshot = partition.snapshot
@@ -102,7 +106,7 @@ def _serialize_partition(partition: Partition) -> dict[str, object]:
         "workers": [worker.name for worker in partition.workers],
         "queues": snapshot
         and {
-            name: {**asdict(queue.counts), "ready": snapshot.count_ready_jobs(queue)}
+            name: {**_serialize_counts(queue), "ready": snapshot.count_ready_jobs(queue)}
             for name, queue in snapshot.queues.items()
         },
         "left_behind": partition.left_behind,
@@ -130,7 +134,7 @@ def _print_queues(snapshot: Snapshot) -> None:
     rows: list[tuple[Cell, ...]] = [
         (
             queue.name,
-            *(queue.counts[state] for state in JobState),
+            *(queue.counts[state] for state in COUNTED_STATES),
             len(queue.consumers),
             format_wait(queue.wait),
             format_throughput(queue.activity.throughput),
@@ -140,7 +144,7 @@ def _print_queues(snapshot: Snapshot) -> None:
         for queue in snapshot.queues.values()
     ]
     figures = ("consumers", "wait", "throughput", "failure rate")
-    print_table(("queue", *(state.value for state in JobState), *figures, ""), rows)
+    print_table(("queue", *(state.value for state in COUNTED_STATES), *figures, ""), rows)
 
 
 def _print_active_tasks(snapshot: Snapshot) -> None:

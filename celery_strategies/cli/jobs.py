@@ -45,9 +45,10 @@ from celery_strategies.cli.output import (
     show_progress_bar,
 )
 from celery_strategies.errors import StrategiesError, truncate_line
+from celery_strategies.settings import read_settings
 
 AGE_HELP = (
-    "30s, 10m, 2h, 1d, etc. since the job has failed, else started or yielded, else was published."
+    "30s, 10m, 2h, 1d, etc. since the job has ended, else started or yielded, else was published."
 )
 selector_options = combine(
     click.argument("ids", metavar="[TASK_ID]...", nargs=-1),
@@ -63,11 +64,16 @@ selector_options = combine(
         "--root-id", metavar="ID", help="Only jobs of the workflow that began with this job."
     ),
     click.option(
+        "--arguments",
+        metavar="WORDS",
+        help="Only jobs with all of these whole words in their arguments or their task's name.",
+    ),
+    click.option(
         "--error", metavar="CLASS", help="Only jobs that have failed with this exception."
     ),
     click.option("--reason", metavar="TEXT", help="Only failed jobs whose reason has this text."),
     click.option(
-        "--worker", metavar="NAME", help="Only jobs that run or have failed on this worker."
+        "--worker", metavar="NAME", help="Only jobs that run or have ended on this worker."
     ),
     click.option("--older-than", type=Duration(), help=f"At least {AGE_HELP}"),
     click.option(
@@ -98,15 +104,22 @@ def jobs() -> None:
 @json_option
 @pass_client
 def list_jobs(client: Client, max_rows: int, as_json: bool, **conditions: Any) -> None:
-    """List jobs: running, then queued and scheduled, then failed."""
+    """List jobs: running, then queued and scheduled, then failed and succeeded."""
     with show_progress("Searching the queues"):
         page = client.list_jobs(JobSelector(**conditions), limit=max_rows or None)
+    states = conditions.get("states", JobState if "arguments" in conditions else ())
+    is_missed = not page.jobs and JobState.SUCCEEDED in list(states)
+    if is_missed and not read_settings(client.app.conf)[0].keep_succeeded:
+        click.echo(
+            "Workers keep succeeded jobs only if strategies_keep_succeeded is set.", err=True
+        )
     if as_json:
         print_json(page)
         return
     if page.jobs:
         headers = ("id", "task", "queue", "tenant", "state", "age", "")
-        print_table(headers, [_format_row(job, page.now) for job in page.jobs])
+        rows = [_format_row(job, page.now, "arguments" in conditions) for job in page.jobs]
+        print_table(headers, rows)
     else:
         click.echo("No job matches.")
     if page.has_more:
@@ -123,13 +136,13 @@ def list_jobs(client: Client, max_rows: int, as_json: bool, **conditions: Any) -
         )
 
 
-def _format_row(job: Job, now: float) -> tuple[str | None, ...]:
+def _format_row(job: Job, now: float, with_arguments: bool) -> tuple[str | None, ...]:
     """Return a job's cells for the list."""
     age = format_age(job.since, now)
     note = None
     if job.failure:
         note = truncate_line(f"{job.failure.error}: {job.failure.reason}")
-    elif job.state is JobState.RUNNING:
+    elif job.state in (JobState.RUNNING, JobState.SUCCEEDED):
         note = f"on {job.worker or 'a stock worker'}"
         note += "; revoked: stops at its next checkpoint" if job.is_revoked else ""
     elif job.is_revoked or job.has_expired(now):
@@ -141,7 +154,8 @@ def _format_row(job: Job, now: float) -> tuple[str | None, ...]:
     if job.last_error and job.state is not JobState.RUNNING and not job.has_yielded:
         cause = f"attempt {job.attempts} raised {job.last_error}"
         note = f"{note}; {cause}" if note else cause
-    note = "; ".join(filter(None, (_describe_progress(job), note)))
+    arguments = truncate_line(job.arguments or "") if with_arguments else None
+    note = "; ".join(filter(None, (arguments, _describe_progress(job), note)))
     return job.id, job.task or UNKNOWN, job.queue, job.tenant, job.state.value, age, note
 
 
@@ -190,7 +204,7 @@ def _print_job(job: Job, explanation: Explanation) -> None:
         "expires": job.expires and format_time(job.expires),
         "started": job.started_at and format_time(job.started_at),
         "yielded": job.yielded_at and format_time(job.yielded_at),
-        "failed": job.failure and format_time(job.failure.failed_at),
+        job.state.value: job.finished_at and format_time(job.finished_at),
     }
     click.echo()
     for name, value in details.items():
@@ -282,7 +296,7 @@ def cancel(client: Client, terminate: bool, **options: Any) -> None:
 @jobs.command(epilog=format_example("jobs delete --task proj.reindex --state waiting"))
 @operation_options
 def delete(client: Client, **options: Any) -> None:
-    """Delete jobs, including failed ones. Running jobs stay."""
+    """Delete jobs, including finished ones. Running jobs stay."""
     _run(client.delete, "Delete {}? This cannot be undone.", "deleted", **options)
 
 

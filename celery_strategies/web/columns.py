@@ -5,7 +5,7 @@ from __future__ import annotations
 from operator import attrgetter, methodcaller
 
 from celery_strategies.admin import FailureGroup, JobState, Limit, Worker
-from celery_strategies.admin.snapshot import Queue, Task, TenantState, Wait
+from celery_strategies.admin.snapshot import COUNTED_STATES, Queue, Task, TenantState, Wait
 from celery_strategies.admin.tenants import TenantRow
 from celery_strategies.web.tables import Column
 
@@ -21,6 +21,7 @@ DEFINITIONS = {
     "paused": "Queued jobs whose queue or tenant is paused, and jobs that workers have set aside as their task is.",
     "running": "Jobs that a slot has reserved.",
     "failed": "Jobs that are kept after their last attempt has failed, or because no worker could run them.",
+    "succeeded": "The newest jobs that have succeeded, as many as strategies_keep_succeeded keeps. Not a total.",
     "backlog": "The waiting, throttled and paused jobs.",
     "wait": "The age of the oldest waiting job, from its publication, ETA or yield. A wait for a limit of a tenant "
     "or task counts only for the tenant. >= marks a lower bound.",
@@ -43,7 +44,7 @@ DEFINITIONS = {
     "wait p95": "95 % of the attempts in the range started within this time.",
     "concurrency": "The largest number of jobs that may run at once.",
     "rate": "How often a job may start.",
-    "age": "The time since the job has failed, else started or yielded, else was published.",
+    "age": "The time since the job has ended, else started or yielded, else was published.",
 }
 #: The unit of each figure that is a plain number. Durations, rates and percentages are formatted with theirs.
 UNITS = {
@@ -67,7 +68,7 @@ def _get_seconds(wait: Wait | None) -> float | None:
 
 QUEUE_COLUMNS: list[Column[Queue]] = [
     Column("queue", lambda queue: queue.name, is_text=True),
-    *(Column(state.value, attrgetter(f"counts.{state.value}")) for state in JobState),
+    *(Column(state.value, attrgetter(f"counts.{state.value}")) for state in COUNTED_STATES),
     Column("consumers", lambda queue: len(queue.consumers)),
     Column("wait", lambda queue: _get_seconds(queue.wait)),
     Column("throughput", lambda queue: queue.activity.throughput),

@@ -6,13 +6,13 @@ import re
 from collections.abc import Mapping
 from typing import Any, TypeAlias
 
-from flask import request
+from flask import current_app, request
 
 from celery_strategies.admin import JobSelector
 from celery_strategies.admin.formatting import parse_duration
 
 #: The URL parameters that select jobs. Those of ``LIST_FILTERS`` can be repeated.
-TEXT_FILTERS = ("queue", "task", "tenant", "root_id", "error", "reason", "worker")
+TEXT_FILTERS = ("queue", "task", "tenant", "root_id", "arguments", "error", "reason", "worker")
 AGE_FILTERS = ("older_than", "newer_than")
 LIST_FILTERS = {"state": "states", "id": "ids"}
 
@@ -48,6 +48,9 @@ def get_filters(*, keep_empty: bool = False) -> dict[str, list[str]]:
 
 def build_selector(filters: Filters) -> JobSelector:
     """Convert the result of :func:`get_filters` to a selector."""
+    # A search would reveal what the pages hide.
+    if "arguments" in filters and not current_app.jinja_env.globals["show_arguments"]:
+        raise ValueError("arguments can be searched only on a dashboard with --arguments")
     conditions: dict[str, Any] = {}
     for name, values in filters.items():
         if not all(values):

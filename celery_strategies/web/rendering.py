@@ -9,8 +9,8 @@ from flask import Flask, Response, render_template, request
 from jinja2 import StrictUndefined
 from markupsafe import Markup
 
-from celery_strategies.admin import FetchStep, JobState, formatting
-from celery_strategies.admin.snapshot import get_percent
+from celery_strategies.admin import FetchStep, formatting
+from celery_strategies.admin.snapshot import COUNTED_STATES, get_percent
 from celery_strategies.errors import truncate_line
 from celery_strategies.web.charts import PERIODS
 from celery_strategies.web.columns import DEFINITIONS, UNITS
@@ -39,7 +39,7 @@ def configure_templates(flask_app: Flask, **options: bool) -> None:
         FETCH_STEPS=list(FetchStep),
         PAGE_SIZE=PAGE_SIZE,
         PERIODS=PERIODS,
-        STATES=[state.value for state in JobState],
+        STATES=[state.value for state in COUNTED_STATES],
         UNITS=UNITS,
         UNKNOWN=formatting.UNKNOWN,
     )

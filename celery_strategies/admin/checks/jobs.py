@@ -57,13 +57,17 @@ def _check_stopped(queue: Queue) -> Iterator[Finding]:
 
 @register("jobs")
 def check_workers(snapshot: Snapshot) -> Iterator[Finding]:
-    """Report the workers whose lease has expired."""
+    """Report the workers whose lease has expired. A stock worker does not recover their jobs."""
+    is_any_alive = any(worker.is_alive for worker in snapshot.workers)
     for worker in snapshot.workers:
         if not worker.is_alive:
             age = format_age(worker.last_heartbeat, snapshot.now)
             jobs = format_count(len(worker.running_jobs))
             message = f"{worker.name} has sent no heartbeat for {age}, and holds {jobs}"
-            yield Finding.warning("dead worker", message, "any live worker recovers its jobs")
+            hint = "any live worker with -P strategies recovers its jobs"
+            if worker.running_jobs and not is_any_alive:
+                hint = "start a worker with -P strategies, or for stock workers run `celery strategies rollback`"
+            yield Finding.warning("dead worker", message, hint)
 
 
 @register("jobs")

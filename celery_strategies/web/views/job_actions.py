@@ -14,7 +14,7 @@ from flask import Blueprint, Response, request
 
 from celery_strategies.admin import CancelResult, JobSelector, JobState, OperationResult
 from celery_strategies.admin.formatting import format_count, format_result
-from celery_strategies.admin.snapshot import QUEUED_STATES
+from celery_strategies.admin.snapshot import FINISHED_STATES, QUEUED_STATES
 from celery_strategies.web.context import get_dashboard, get_snapshot
 from celery_strategies.web.parameters import build_selector, get_filters
 from celery_strategies.web.rendering import render
@@ -61,7 +61,7 @@ JOB_ACTIONS = {
         "Delete",
         "deleted",
         "This cannot be undone. Running jobs stay.",
-        {JobState.SCHEDULED, JobState.FAILED, *QUEUED_STATES},
+        {JobState.SCHEDULED, *FINISHED_STATES, *QUEUED_STATES},
     ),
 }
 

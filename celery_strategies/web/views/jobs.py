@@ -35,6 +35,8 @@ def list_jobs() -> Response:
         page=_read_page(selector),
         offset=get_integer("offset"),
         counts=counts,
+        keeps_succeeded=any(worker.keep_succeeded for worker in snapshot.workers)
+        or any(queue.counts.succeeded for queue in snapshot.queues.values()),
         total=sum(counts[state.value] for state in states) if counts else None,
         verbs={name: verb for name, verb in JOB_ACTIONS.items() if verb.states & states},
     )
