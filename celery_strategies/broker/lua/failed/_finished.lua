@@ -119,8 +119,12 @@ function finished.add_success(job)
   local info = workers.get_info((reservations.parse_tag(job.tag)))
   local envelope = messages.decode(jobs.get_message(job))
   local names = { 'task', 'root_id', 'group', 'retries', 'argsrepr', 'kwargsrepr' }
+  -- Celery's own tasks, such as `starmap`, have signatures of other tasks in their arguments.
+  local arguments = tostring(envelope.headers.argsrepr) .. tostring(envelope.headers.kwargsrepr)
   for _, task in ipairs(info.private_tasks or {}) do
-    names = task == envelope.headers.task and { unpack(names, 1, 4) } or names
+    if task == envelope.headers.task or arguments:find(task, 1, true) then
+      names = { unpack(names, 1, 4) }
+    end
   end
   job.size, job.worker, job.revoked = finished.strip(job, envelope, names), info.name, nil
   jobs.file(job, models.RecordState.SUCCEEDED, clock.precise_ms)
