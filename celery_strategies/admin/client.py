@@ -44,7 +44,7 @@ from celery_strategies.admin.models import (
 )
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.rollback import await_heartbeats, roll_back_queue, validate_rollback
-from celery_strategies.admin.snapshot import FINISHED_STATES, QUEUED_STATES, JobState, Snapshot
+from celery_strategies.admin.snapshot import QUEUED_STATES, UNFINISHED_STATES, JobState, Snapshot
 from celery_strategies.admin.targets import check_tenant, find_stores
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
@@ -71,7 +71,6 @@ Name: TypeAlias = str | int | UUID
 Method = TypeVar("Method", bound=Callable[..., object])
 
 ALL_JOBS = JobSelector()
-UNFINISHED_STATES = set(JobState).difference(FINISHED_STATES)
 #: The default for the time that a search by id may take, in seconds.
 SEARCH_TIMEOUT = 10
 #: The pytest plugin closes these when it changes an app's broker.

@@ -46,6 +46,7 @@ class JobState(str, Enum):
 QUEUED_STATES = frozenset((JobState.WAITING, JobState.THROTTLED, JobState.PAUSED))
 #: The states of the jobs that have ended, and are kept.
 FINISHED_STATES = (JobState.FAILED, JobState.SUCCEEDED)
+UNFINISHED_STATES = set(JobState).difference(FINISHED_STATES)
 #: The states that tables and metrics count. The number of kept succeeded jobs would be mistaken for throughput.
 COUNTED_STATES = tuple(state for state in JobState if state is not JobState.SUCCEEDED)
 

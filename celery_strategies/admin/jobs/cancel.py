@@ -19,7 +19,7 @@ from celery_strategies.admin.jobs.operation import MAX_ATTEMPTS, Operation, Prog
 from celery_strategies.admin.jobs.search import StoreSearch
 from celery_strategies.admin.jobs.workflows import find_later_steps
 from celery_strategies.admin.models import CancelResult, Job, JobSelector
-from celery_strategies.admin.snapshot import FINISHED_STATES, JobState
+from celery_strategies.admin.snapshot import UNFINISHED_STATES, JobState
 from celery_strategies.broker.connection import ResponseError, is_out_of_memory
 from celery_strategies.broker.constants import DERIVED_ID_PREFIX
 from celery_strategies.broker.operations.editing import Edit, apply_edits
@@ -76,13 +76,11 @@ class Cancellation:
 
     def _iter_twice(self) -> Iterable[Job]:
         """Yield the selected jobs, and then again those in the places to which workers may have moved one meanwhile."""
-        search = self._search
-        yield from search
-        yield from search.iter_running()
-        for part in search.parts:
-            for queue in filter(part.has_consumers, search.queues):
-                last = part.get_last(queue, JobState.SCHEDULED)
-                scheduled = part.iter_set(queue, JobState.SCHEDULED, last)
+        yield from self._search
+        yield from self._search.iter_running()
+        for part, queue in self._search.places:
+            if part.has_consumers(queue):
+                scheduled = part.iter_set(queue, JobState.SCHEDULED, earliest_first=True)
                 yield from chain.from_iterable(chain(scheduled, part.iter_set_aside(queue)))
 
     def apply(self, jobs: Iterable[Job]) -> None:
@@ -120,9 +118,8 @@ class Cancellation:
         for part in self._search.parts:
             part.store.revoke([*later, *(job.id for job in jobs)], *REVOKE_RETENTION)
         self._operation.changed += len(jobs)
-        for (
-            task_id
-        ) in later:  # Only the first of them is ever published, and callers wait for the last.
+        # Only the first of them is ever published, and callers wait for the last.
+        for task_id in later:
             self._app.backend.store_result(task_id, TaskRevokedError("cancelled"), REVOKED)
 
     def _search_again(
@@ -140,7 +137,7 @@ class Cancellation:
         """Return the unfinished jobs with these ids that have a record."""
         return [
             job
-            for part in self._search_again(task_ids, set(JobState).difference(FINISHED_STATES))
+            for part in self._search_again(task_ids, UNFINISHED_STATES)
             for job in part.select_records(part.store.find_records(task_ids), with_places=False)
         ]
 
@@ -265,10 +262,8 @@ class Cancellation:
     ) -> CancelResult:
         """Count the outcomes. *obstacles* has None for a terminated job."""
         not_terminated = Counter(filter(None, obstacles.values()))
-        terminated, task_ids = (
-            len(obstacles) - not_terminated.total(),
-            self._task_ids - self._unreadable,
-        )
+        terminated = len(obstacles) - not_terminated.total()
+        task_ids = self._task_ids - self._unreadable
         skipped = {
             "no task in the headers": self._not_tasks,
             "only revoked, because this app cannot read the body": self._unreadable,

@@ -103,17 +103,15 @@ class Operation:
         full, only some get a record. *step* is then called again after each further batch, since it may make room.
         """
         left: dict[tuple[StoreSearch, str, int], int] = {}
-        for part in self.search.parts:
-            for queue in self.search.queues:
-                lists = part.get_kombu_lists(queue)
-                is_sorted = part.get_options(queue).tenant_header and part.has_consumers(queue)
-                if any(is_sorted or each.length > MAX_EDITED_LENGTH for each in lists):
-                    left |= {(part, queue, each.priority): each.length for each in lists}
-                    part.adopted.add(queue)
+        for part, queue in self.search.places:
+            lists = part.get_kombu_lists(queue)
+            is_sorted = part.get_options(queue).tenant_header and part.has_consumers(queue)
+            if any(is_sorted or each.length > MAX_EDITED_LENGTH for each in lists):
+                left |= {(part, queue, each.priority): each.length for each in lists}
+                part.adopted.add(queue)
         try:
             while True:
-                for part, queue, priority in left:
-                    count = left[part, queue, priority]
+                for (part, queue, priority), count in left.items():
                     left[part, queue, priority] = adopt(part.store, queue, priority, count)
                 step()
                 if not any(left.values()):
@@ -123,8 +121,10 @@ class Operation:
                 part.store.close()  # The interrupted call may have left a reply unread.
             raise
         finally:
-            for part, queue, priority in left:
-                unadopt(part.store, queue, priority)
+            for part, queue in self.search.places:
+                # Without consumers, nobody else would take what a killed operation has adopted.
+                if queue in part.adopted or not part.has_consumers(queue):
+                    unadopt(part.store, queue)
 
     def _get_result(self) -> OperationResult:
         """Return the counts so far."""
@@ -154,15 +154,14 @@ class Operation:
 
     def _edit_all(self) -> None:
         """Change the selected jobs of all queues. Of the finished ones, only those that exist now."""
-        places = [(part, queue) for part in self.search.parts for queue in self.search.queues]
         finished = [
-            part.iter_set(queue, state, part.get_last(queue, state))
-            for part, queue in places
+            part.iter_set(queue, state, earliest_first=True)
+            for part, queue in self.search.places
             for state in FINISHED_STATES
         ]
 
         def edit_waiting() -> None:
-            for part, queue in places:
+            for part, queue in self.search.places:
                 self._edit_queue(part, queue)
 
         self._plan(self.search.iter_running())

@@ -106,6 +106,11 @@ class Search:
         return sorted(name for name in names if not self.ignores(name))
 
     @property
+    def places(self) -> list[tuple[StoreSearch, str]]:
+        """Each queue in each partition."""
+        return [(part, queue) for part in self.parts for queue in self.queues]
+
+    @property
     def unknown_age(self) -> set[str]:
         """The fingerprints of the jobs that were left out only because their age is unknown."""
         return set[str]().union(*(part.unknown_age for part in self.parts))
@@ -123,11 +128,10 @@ class Search:
             yield from self.locate(self.selector.ids)
             return
         yield from self.iter_running()
-        for part in self.parts:
-            for queue in self.queues:
-                yield from chain.from_iterable(part.iter_waiting(queue))
+        for part, queue in self.places:
+            yield from chain.from_iterable(part.iter_waiting(queue))
         for state in FINISHED_STATES:
-            sets = (part.iter_set(queue, state) for part in self.parts for queue in self.queues)
+            sets = (part.iter_set(queue, state) for part, queue in self.places)
             jobs = map(chain.from_iterable, sets)
             yield from heapq.merge(*jobs, key=lambda job: job.since or 0, reverse=True)
 
@@ -143,15 +147,17 @@ class Search:
         Only for ids without an unfinished record, read Kombu's keys. A job that gets its record meanwhile is then found
         by a second look at the records.
         """
-        unfinished = {RecordState(each.value) for each in FINISHED_STATES}.isdisjoint
-        missing, finished = set(task_ids), list[Job]()
+        ended = (RecordState.FAILED, RecordState.SUCCEEDED)
+        missing, finished = set(task_ids), dict[object, Job]()
         for is_last_look in (False, True):
             for part in self.parts:
                 records = list(part.store.find_records(sorted(missing)))
-                missing -= {each.id for each in records if unfinished([each.state])}
+                missing -= {each.id for each in records if each.state not in ended}
                 for job in part.select_records(records):
                     if job.state in FINISHED_STATES:
-                        finished += [job] if not is_last_look or job not in finished else []
+                        finished[
+                            job.partition, job.stored.record and job.stored.record.reference
+                        ] = job
                     elif not self.ignores(job.queue):
                         yield job
             if is_last_look or not missing:
@@ -162,7 +168,7 @@ class Search:
                     found.add(job.id)
                     yield job
             missing -= found
-        yield from sorted(finished, key=lambda job: job.since or 0, reverse=True)
+        yield from sorted(finished.values(), key=lambda job: job.since or 0, reverse=True)
 
 
 class StoreSearch:
@@ -241,9 +247,7 @@ class StoreSearch:
         """Yield batches of a queue's selected jobs that are queued or scheduled, each tenant's in their order."""
         yield from self.iter_lists(queue, self.iter_subqueues(queue))
         yield from self.iter_lists(queue, self.get_kombu_lists(queue))
-        yield from self.iter_set(
-            queue, JobState.SCHEDULED, self.get_last(queue, JobState.SCHEDULED)
-        )
+        yield from self.iter_set(queue, JobState.SCHEDULED, earliest_first=True)
 
     def iter_set_aside(self, queue: str) -> Iterator[list[Job]]:
         """Yield batches of a queue's selected due and throttled jobs. Workers move jobs there during a search."""
@@ -257,20 +261,15 @@ class StoreSearch:
             is_short = not job_list.is_subqueue and job_list.length <= queries.MAX_EDITED_LENGTH
             yield from map(self.select, list(batches) if is_short else batches)
 
-    def get_last(self, queue: str, state: JobState) -> bytes:
-        """Return where a queue's scheduled, failed or succeeded jobs end now, for :meth:`iter_set`."""
-        is_selected = state in self.states
-        return self.reader.get_last_member(queue, RecordState(state.value)) if is_selected else b""
-
     def iter_set(
-        self, queue: str, state: JobState, last: bytes | None = None
+        self, queue: str, state: JobState, *, earliest_first: bool = False
     ) -> Iterator[list[Job]]:
-        """Yield batches of the selected scheduled, failed or succeeded jobs, as ``MessageReader.iter_set`` does."""
-        if state in self.states:
-            batches = self.reader.iter_set(
-                queue, RecordState(state.value), self.selector.tenant, last
-            )
-            yield from map(self.select, batches)
+        """Return batches of the selected scheduled, failed or succeeded jobs, up to the last one at the call."""
+        if state not in self.states:
+            return iter(())
+        kind = RecordState(state.value)
+        last = self.reader.get_last_member(queue, kind) if earliest_first else None
+        return map(self.select, self.reader.iter_set(queue, kind, self.selector.tenant, last))
 
     def get_kombu_lists(self, queue: str) -> list[JobList]:
         """Return those of Kombu's lists of a queue whose jobs could match."""

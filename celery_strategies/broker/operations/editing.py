@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from celery_strategies.broker.connection import Argument
 from celery_strategies.broker.operations.browse import MAX_BATCH_BYTES, StoredJob
+from celery_strategies.broker.operations.queries import get_subqueue_index
 from celery_strategies.broker.store import Store
 
 #: The most jobs that one script call edits, and the most messages of Kombu's lists that it passes to reach them.
@@ -77,7 +78,8 @@ def adopt(store: Store, queue: str, priority: int, count: int) -> int:
     return count
 
 
-def unadopt(store: Store, queue: str, priority: int) -> None:
-    """Return the adopted jobs of a queue without tenants to Kombu's list, where stock workers see them."""
-    while store.run_script("unadopt", queue, priority, ADOPT_BATCH_SIZE):
-        store.return_jobs()
+def unadopt(store: Store, queue: str) -> None:
+    """Return the adopted jobs of a queue without tenants to Kombu's lists, where stock workers see them."""
+    for priority in {each.priority for each in get_subqueue_index(store, queue, [None])}:
+        while store.run_script("unadopt", queue, priority, ADOPT_BATCH_SIZE):
+            store.return_jobs()
