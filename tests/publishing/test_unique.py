@@ -17,7 +17,7 @@ from celery_strategies import ImproperlyConfigured, UniqueKeyError, debounce, pu
 from celery_strategies.admin import Client, JobSelector
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
-from celery_strategies.broker.models import FailureCause, RequeueReason, UniqueTrailer
+from celery_strategies.broker.models import FailureCause, RequeueReason, UniqueClaim
 from celery_strategies.broker.publish import release_unique
 from tests.admin import conftest as admin_fixtures
 
@@ -198,7 +198,7 @@ def test_no_step_of_a_canvas_is_dropped_or_delayed(app, declare, redis, decorato
 
 
 def end_by_revoke(jobs, web1, redis, job_id):
-    jobs.store.add_revoked([job_id], 60, 10)
+    jobs.store.revoke([job_id], 60, 10)
 
 
 def end_by_rollback(jobs, web1, redis, job_id):
@@ -375,20 +375,14 @@ def test_every_eager_call_runs_at_once(app, declare, decorator):
     assert results[0].id != results[1].id
 
 
-@pytest.mark.parametrize("by_rollback", [False, True], ids=["received", "rollback"])
-def test_stock_workers_get_a_call_that_came_after_its_job_was_left_to_them(
-    app, declare, jobs, redis, by_rollback
+def test_a_call_that_came_after_its_job_was_left_to_stock_workers_is_a_new_job(
+    app, declare, jobs, redis
 ):
     sync = declare(debounce(60, key=lambda *_: 1))
     sync.delay("old")
     jobs.run_now(JobSelector())
     sync.delay("new")
-    if by_rollback:
-        Client(app).roll_back("jobs")
-    else:
-        trailer = UniqueTrailer.from_envelope(json.loads(redis.client.lindex("jobs", 0)))
-        with app.connection() as connection:
-            release_unique(connection.default_channel, trailer)
+    Client(app).roll_back("jobs")
     queued = [json.loads(raw)["headers"]["argsrepr"] for raw in redis.client.lrange("jobs", 0, -1)]
     assert (queued, get_unique_keys(redis)) == (["('new',)", "('old',)"], [])
 
@@ -422,9 +416,7 @@ def test_a_job_of_protocol_1_with_an_expiry_takes_no_key(app, declare):
 @pytest.mark.parametrize("decorator", [unique(), debounce(60)], ids=["unique", "debounce"])
 def test_no_caller_waits_for_a_result_that_another_has_turned_off(declare, redis, decorator):
     declare(decorator, ignore_result=False).apply_async([1], ignore_result=True)
-    [entry] = redis.client.lrange("jobs", 0, -1) or redis.client.zrange(
-        "strategies:{jobs}:scheduled", 0, -1
-    )
+    [entry] = redis.client.lrange("jobs", 0, -1) or redis.client.hvals("strategies:messages")
     assert '"ignore_result": false' in entry
     silent = declare(decorator, "silent", ignore_result=True)
     assert silent.delay(1).id != silent.apply_async([1], ignore_result=False).id
@@ -465,7 +457,7 @@ def test_send_task_finds_a_task_of_an_app_that_is_not_finalized(redis):
 
 def test_a_debounced_step_that_a_stock_worker_takes_leaves_no_key(app, declare, redis):
     declare(debounce(1)).apply_async(["acme"], link_error=app.tasks["work"].si("failed"))
-    trailer = UniqueTrailer.from_envelope(json.loads(redis.client.rpop("jobs")))
+    claim = UniqueClaim.from_envelope(json.loads(redis.client.rpop("jobs")))
     with app.connection_for_write() as connection:
-        release_unique(connection.default_channel, trailer)
+        release_unique(connection.default_channel, claim)
     assert not redis.client.keys("*generations*")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
 
 from celery_strategies.execution import checkpointer
@@ -13,5 +11,4 @@ from celery_strategies.execution import checkpointer
 def no_throttle(app, monkeypatch):
     """Every checkpoint calls Redis, and every job has had its time slice."""
     monkeypatch.setattr(checkpointer, "CALL_INTERVAL", 0)
-    monkeypatch.setattr(checkpointer, "MAX_WRITE_RATE", math.inf)
     app.conf.strategies_time_slice = 0

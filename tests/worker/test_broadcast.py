@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 from kombu import Exchange, Queue
 
+from tests.support.records import get_records
 from tests.support.waiting import wait_until
 from tests.worker.broadcast_project import configure
 
@@ -146,5 +147,5 @@ def test_a_broadcast_that_needs_a_stock_worker_is_dropped_with_an_error(redis, a
     app.send_task("batched", queue=queue, ignore_result=True)
     receive(worker)
     assert "Dropping a broadcast job of task batched" in caplog.text
-    assert not redis.client.exists("unacked")
+    assert not get_records(redis, "running")
     assert not redis.client.keys("*scheduled")

@@ -43,6 +43,7 @@ from celery_strategies.settings import load_settings
 from celery_strategies.worker.boot import validate_tasks
 from celery_strategies.worker.pools.process_slot import ProcessConsumer
 from tests.support import signing
+from tests.support.records import get_records
 from tests.support.waiting import sleep
 from tests.worker.long_jobs import (
     FAIR,
@@ -129,7 +130,7 @@ def test_a_job_gives_way_and_is_one_job_throughout(
     totals = get_totals(app)
     assert (totals.succeeded, totals.attempts) == (2, 2)
     assert totals.yielded >= 1
-    assert not redis.client.exists("unacked")
+    assert not get_records(redis, "running")
 
 
 def test_no_job_yields_to_its_own_tenant(make_worker, define):
@@ -477,8 +478,8 @@ def test_time_limits_count_the_run_time_of_all_slices(app, make_worker, define, 
         400,
     )
     # If this run fails, the next one is a new attempt.
-    [record] = redis.client.hvals("unacked")
-    assert json.loads(record)[0]["properties"][CHECKPOINT_PROPERTY]["run_time"] is None
+    [record] = get_records(redis, "running")
+    assert json.loads(record.render())["properties"][CHECKPOINT_PROPERTY]["run_time"] is None
 
 
 def test_a_soft_time_limit_is_not_raised_again_after_a_yield(make_worker, define, send):
@@ -681,8 +682,8 @@ def test_a_job_resumes_after_its_worker_was_lost_and_the_old_run_saves_nothing(
     old.context.table.worker.stopping = True
     assert tick(old) == [0]
     assert steps == ["a0", "a1", "a2", "a3", "a1", "a stops"]
-    [record] = redis.client.hvals("unacked")
-    assert json.loads(record)[0]["properties"][CHECKPOINT_PROPERTY]["progress"] == 0.8
+    [record] = get_records(redis, "running")
+    assert json.loads(record.render())["properties"][CHECKPOINT_PROPERTY]["progress"] == 0.8
 
 
 @pytest.mark.parametrize("how", ["retry", "backoff", "reject", "operator"])
@@ -815,7 +816,7 @@ def test_a_revoked_job_stops_at_its_next_checkpoint(app, make_worker, define, st
     worker.stop()
     make_worker().drain()
     assert (steps, result.state) == (["a0", "a stops"], "REVOKED")
-    assert not app.backend.client.exists("jobs", "unacked")
+    assert not app.backend.client.exists("jobs", "strategies:records")
 
 
 @pytest.mark.parametrize("has_yielded", [False, True])
@@ -860,7 +861,7 @@ def test_a_task_that_swallows_the_interruption_gets_it_again(app, make_worker):
 
     @app.task(name="stubborn", shared=False, resumable=True, bind=True, ignore_result=False)
     def stubborn(self):
-        worker.context.store.add_revoked([self.request.id], 60, 100, ())
+        worker.context.store.revoke([self.request.id], 60, 100)
         try:
             checkpoint(None)
         except BaseException as error:

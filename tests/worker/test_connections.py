@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.records import get_records
 from tests.support.waiting import wait_until
 
 #: Connections of a worker without gossip, not counting its slots.
@@ -37,7 +38,7 @@ def test_connection_count_matches_the_documentation(
     worker = start_worker("jobs", *events, pool=pool, slots=slots, wait=False)  # Without the ping.
     worker.wait_for_line(" ready.")
     send(jobs, "jobs", "add", 1)
-    wait_until(lambda: not redis.client.keys("jobs*") and not redis.client.exists("unacked"))
+    wait_until(lambda: not redis.client.keys("jobs*") and not get_records(redis, "running"))
 
     def count_opened(min_age=0):
         return sum(int(client["age"]) >= min_age for client in redis.client.client_list()) - others

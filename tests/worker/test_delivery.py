@@ -13,6 +13,7 @@ from celery.exceptions import Retry
 from celery_strategies import Backoff, fencing_token, limit
 from celery_strategies.consumer.outcomes import Finished, Requeued
 from celery_strategies.execution.current import current_delivery
+from tests.support.records import get_records
 from tests.support.waiting import sleep
 
 
@@ -76,7 +77,7 @@ def test_a_settled_delivery_cannot_end_the_next_job_of_its_slot(app, redis, make
     first, second = deliveries
     first.reject(requeue=True)
     assert (type(first.outcome), second.outcome, second.is_acked) == (Finished, None, False)
-    assert (redis.client.llen("jobs"), redis.client.hlen("unacked")) == (0, 1)
+    assert (redis.client.llen("jobs"), len(get_records(redis, "running"))) == (0, 1)
     second.reject(requeue=True)
     worker.finish()
     assert (type(second.outcome), redis.client.llen("jobs")) == (Requeued, 1)

@@ -106,7 +106,7 @@ def test_jobs_with_their_own_strategy_stay_queued_for_a_stock_worker(
     assert log.wait(1) == ["ordinary"]
     start_worker(project=PROJECT, stock=True)
     assert sorted(log.wait(4)) == ["a", "b", "c", "ordinary"]
-    assert not redis.client.exists("strategies:{jobs}:dead")
+    assert not redis.client.exists("strategies:{jobs}:failed")
 
 
 def test_a_worker_warns_once_about_a_producer_that_has_not_loaded_the_package(

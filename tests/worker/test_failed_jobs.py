@@ -113,7 +113,7 @@ def test_a_task_that_opts_out_is_not_kept_after_its_worker_has_died(app, redis, 
     first.die()
     second.run_for(clock, 12)
     assert result.state == "FAILURE"
-    assert not redis.client.xlen("strategies:{jobs}:dead")
+    assert not redis.client.zcard("strategies:{jobs}:failed")
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,7 @@ def test_no_job_is_kept_that_carries_the_arguments_of_a_task_that_opts_out(
     build(check.s(), secret.si("hunter2")).delay()
     check.delay()
     make_worker().drain()
-    assert redis.client.xlen("strategies:{jobs}:dead") == 1
+    assert redis.client.zcard("strategies:{jobs}:failed") == 1
 
 
 def test_a_lost_member_of_a_chord_that_opts_out_is_not_kept_although_it_has_succeeded(
@@ -159,7 +159,7 @@ def test_a_lost_member_of_a_chord_that_opts_out_is_not_kept_although_it_has_succ
     app.backend.mark_as_done("a", None)
     first.die()
     second.run_for(clock, 12)
-    assert not redis.client.xlen("strategies:{jobs}:dead")
+    assert not redis.client.zcard("strategies:{jobs}:failed")
 
 
 def test_a_job_is_not_kept_if_it_has_dropped_a_step_that_opts_out(app, redis, make_worker):
@@ -175,7 +175,7 @@ def test_a_job_is_not_kept_if_it_has_dropped_a_step_that_opts_out(app, redis, ma
     (check.s() | secret.s("hunter2")).delay()
     (check.s() | check.s()).delay()
     make_worker().drain()
-    assert redis.client.xlen("strategies:{jobs}:dead") == 1
+    assert redis.client.zcard("strategies:{jobs}:failed") == 1
 
 
 def test_a_retry_replaces_the_result_and_continues_a_chain_but_not_a_chord(

@@ -8,6 +8,7 @@ import json
 import pytest
 
 from tests.support.project import LOG
+from tests.support.records import get_records
 from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until
 from tests.support.worker import Worker
@@ -60,7 +61,9 @@ def assert_no_leftover_keys(redis):
     yield
 
     def get_leftover_keys():
-        return [redis.client.keys(name) for name in ("jobs*", "unacked*", "strategies:{jobs}:j*")]
+        return [
+            redis.client.keys(name) for name in ("jobs*", "strategies:{jobs}:j*")
+        ] + get_records(redis, "running")
 
     wait_until(
         lambda: not any(get_leftover_keys()),
@@ -117,16 +120,16 @@ INVALID_MESSAGES = {
 
 
 def test_a_bad_message_becomes_a_failed_job_and_the_next_job_runs(redis, send, log):
-    redis.client.delete("strategies:{jobs}:dead")
+    earlier = len(get_records(redis, "failed"))
     for bad in INVALID_MESSAGES.values():
         redis.client.lpush("jobs", bad)
     send("next")
     assert log.wait(1) == ["next"]
-    failed_jobs = redis.client.xrange("strategies:{jobs}:dead")
-    assert [failed_job["message"] for _, failed_job in failed_jobs] == list(
+    failed_jobs = get_records(redis, "failed")[earlier:]
+    assert [failed_job.message.decode() for failed_job in failed_jobs] == list(
         INVALID_MESSAGES.values()
     )
-    assert all(failed_job["reason"] for _, failed_job in failed_jobs)
+    assert all(failed_job.fields["failure"]["reason"] for failed_job in failed_jobs)
 
 
 @pytest.mark.parametrize("headers", [None, [], {}])

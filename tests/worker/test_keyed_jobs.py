@@ -12,6 +12,7 @@ from celery import chord
 
 from celery_strategies import Backoff, checkpoint, debounce, unique
 from celery_strategies.admin import Client, JobSelector
+from tests.support.records import get_records
 from tests.support.waiting import wait_until
 from tests.worker.keyed_project import register_tasks
 
@@ -222,7 +223,7 @@ def test_a_superseded_job_leaves_the_result_of_a_later_job_with_its_id(
         worker.run_for(clock, 1)
     assert command("jobs run-now --state scheduled --force") == "1 job made due\n"
     worker.run_for(clock, 1)
-    assert not redis.client.exists("unacked", "strategies:{jobs}:scheduled")
+    assert get_records(redis, "running") + get_records(redis, "scheduled") == []
     assert json.loads(redis.client.get("celery-task-meta-same"))["status"] == "FAILURE"
     assert log.read() == ["old 0", "invalid 0"]
 
@@ -246,7 +247,7 @@ def test_a_backoff_belongs_to_the_attempt_that_raises_it(redis, clock, tasks, ma
     assert (worker.busy_slots, len(log.read())) == ([0, 1], 2)
     worker.finish(0)
     worker.drain()
-    assert redis.client.hlen("unacked") == 1
+    assert len(get_records(redis, "running")) == 1
     worker.finish(1)
     worker.run_for(clock, 2)
     assert (result.state, log.read()) == ("SUCCESS", ["attempt"] * 3)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from celery_strategies.admin.connection import connect
@@ -45,29 +47,31 @@ def test_a_revoke_that_only_redis_knows_stops_a_job_until_it_expires(
 ):
     """The worker has missed the command, or Celery's memory has forgotten it."""
     worker = make_worker()
-    revoked, expired = (app.send_task("work", [name]) for name in ("revoked", "expired"))
+    revoked = app.send_task("work", ["revoked"])
     with connect(app) as store:
-        store.add_revoked([revoked.id], 100, 10)
-        store.add_revoked([expired.id], 10, 10)
+        store.revoke([revoked.id], 100, 10)
+        store.revoke(["expired"], 10, 10)
     clock.advance(10)
+    app.send_task("work", ["expired"], task_id="expired")
     worker.drain()
     assert log.read() == ["expired"]
 
 
-def test_a_revoke_is_stored_until_its_job_is_due(redis, send, make_worker):
-    send("tomorrow", task_id="tomorrow", countdown=86_400)
+@pytest.mark.parametrize("has_record", [True, False])
+def test_a_revoked_job_does_not_run_after_days_of_waiting(
+    app, clock, send, make_worker, log, has_record
+):
+    send("revoked", task_id="revoked", countdown=3 * 86_400, sent_at=time.time())
+    send("other", countdown=3 * 86_400)
+    if has_record:
+        make_worker().drain()
+    with connect(app) as store:
+        store.revoke(["revoked"], 10_800, 10)
+    clock.advance(3 * 86_400 + 1)
     worker = make_worker()
+    worker.run_for(clock, 11)
     worker.drain()
-    worker.control("revoke", task_id="tomorrow")
-    assert redis.client.zcount("strategies:revoked", redis.client.time()[0] + 86_400, "inf")
-
-
-@pytest.mark.slow
-def test_solo_worker_reserves_one_job_regardless_of_concurrency(redis, start_worker, send, log):
-    send("first second third", "jobs", "late", 60)
-    start_worker("jobs", "--autoscale=10,3", pool="solo", slots=10)
-    assert log.wait(1) == ["first"]
-    assert (redis.client.hlen("unacked"), redis.client.llen("jobs")) == (1, 2)
+    assert log.read() == ["other"]
 
 
 def test_adding_a_queue_logs_a_short_message(app, start_worker, send, log):
@@ -98,10 +102,10 @@ def test_a_revoke_that_redis_refuses_is_logged_and_stored_with_the_next(
 ):
     server = start_redis(keep=False)
     worker = make_worker(broker_url=server.url)
-    server.client.execute_command("ACL", "SETUSER", "default", "-zrevrange")
+    server.client.execute_command("ACL", "SETUSER", "default", "-zrangebylex")
     worker.control("revoke", task_id="first")
     assert "Cannot store 1 revoked task ids" in caplog.text
-    server.client.execute_command("ACL", "SETUSER", "default", "+zrevrange")
+    server.client.execute_command("ACL", "SETUSER", "default", "+zrangebylex")
     worker.control("revoke", task_id="second")
     assert server.client.zcard("strategies:revoked") == 2
 

@@ -14,6 +14,7 @@ from celery_strategies import Client, JobState, unique
 from celery_strategies.admin import run_checks
 from celery_strategies.execution import writes
 from tests.support.proxy import Proxy
+from tests.support.records import get_records
 from tests.support.waiting import wait_until
 
 
@@ -113,7 +114,7 @@ def test_a_job_is_continued_once_redis_has_room(
     while server.client.config_set("maxmemory", 1) and worker.step():
         pass
     assert calls == expected
-    assert server.client.keys("*:dead") == []
+    assert server.client.keys("*:failed") == []
     assert caplog.text.count("because Redis is full. The slot keeps the job") == 1
 
 
@@ -133,7 +134,7 @@ def test_a_slot_keeps_its_job_until_the_backend_takes_the_outcome(
     worker = make_worker()
 
     def look_and_recover():
-        seen.append((redis.client.hlen("unacked"), redis.client.llen("jobs")))
+        seen.append((len(get_records(redis, "running")), redis.client.llen("jobs")))
         if len(seen) == 3:
             backend.start() if fault == "down" else backend.client.config_set(fault, 0)
 
@@ -282,4 +283,4 @@ def test_a_worker_leaves_a_primary_that_has_become_a_replica(
         wait_until(lambda: not old.client.pubsub_numpat(), "remote control has moved")
         with Celery(broker=new.url, set_as_current=False) as operator:
             wait_until(lambda: operator.control.ping([worker.name]), "remote control answers")
-    assert new.client.keys("*:dead") == []
+    assert new.client.keys("*:failed") == []

@@ -22,6 +22,7 @@ from celery_strategies import (
     limit,
 )
 from celery_strategies.execution.checkpointer import JobCheckpointer
+from tests.support.records import get_records
 from tests.support.waiting import sleep
 from tests.worker.long_jobs import FAIR, of, run_out, run_with_a_yield_at_each_checkpoint, tick
 
@@ -79,7 +80,7 @@ def test_a_task_can_tell_a_cancel_from_a_yield(
     def look():
         worker.context.table.worker.stopping = True
         if cancels:
-            worker.context.store.add_revoked([result.id], 60, 100, ())
+            worker.context.store.revoke([result.id], 60, 100)
         try:
             checkpoint(1)
         except (JobCancelled, JobYielded) as error:
@@ -406,8 +407,8 @@ def test_redis_forgets_the_position_as_soon_as_the_loop_ends(task, make_worker, 
 
     def read_ahead():
         list(checkpointed(range(3)))
-        [record] = redis.client.hvals("unacked")
-        return json.loads(record)[0]["properties"]["strategies_checkpoint"]["state"]
+        [record] = get_records(redis, "running")
+        return json.loads(record.render())["properties"]["strategies_checkpoint"]["state"]
 
     result = task(read_ahead, acks_late=True).delay()
     make_worker().step()
@@ -417,7 +418,7 @@ def test_redis_forgets_the_position_as_soon_as_the_loop_ends(task, make_worker, 
 @pytest.mark.parametrize("retries", [False, True], ids=["checkpoint", "retry"])
 def test_a_cancelled_job_that_runs_ends_its_chain_at_once(task, make_worker, retries):
     def work():
-        worker.context.store.add_revoked([long.request.id], 60, 100, ())
+        worker.context.store.revoke([long.request.id], 60, 100)
         long.retry(countdown=600) if retries else checkpoint(1)
 
     long, worker = task(work), make_worker()

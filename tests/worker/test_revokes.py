@@ -11,6 +11,7 @@ from kombu.exceptions import OperationalError
 
 from celery_strategies import setup
 from celery_strategies.broker.store import Store
+from tests.support.records import get_records
 from tests.support.waiting import wait_until
 
 
@@ -53,7 +54,7 @@ def test_a_revoke_outlasts_the_eta_in_a_queue_that_only_workers_know(app, redis,
     with Celery(broker=redis.url, set_as_current=False) as other:
         setup(other)
         other.control.revoke("later")
-    assert redis.client.zscore("strategies:revoked", "later") > redis.client.time()[0] + 86_400
+    assert [each.fields["revoked"] for each in get_records(redis, "scheduled")] == [True]
 
 
 def test_a_revoke_is_stored_on_a_full_redis(app, redis, get_revoked):
@@ -112,9 +113,9 @@ def test_a_forked_process_revokes_over_its_own_connection(app, redis, get_revoke
 
 
 def test_a_lost_connection_raises_the_error_of_a_broadcast(app, start_redis, monkeypatch):
-    server, add_revoked = start_redis(keep=False), Store.add_revoked
+    server, revoke = start_redis(keep=False), Store.revoke
     app.conf.broker_url = server.url
-    monkeypatch.setattr(Store, "add_revoked", lambda *args: (server.stop(), add_revoked(*args)))
+    monkeypatch.setattr(Store, "revoke", lambda *args: (server.stop(), revoke(*args)))
     with pytest.raises(OperationalError):
         app.control.revoke("a")
 

@@ -6,6 +6,7 @@ import pytest
 
 from celery_strategies import ImproperlyConfigured
 from tests.faults.conftest import wait_until_done
+from tests.support.records import get_records
 from tests.support.waiting import wait_until
 
 
@@ -82,7 +83,7 @@ def test_cancelling_a_queue_while_it_is_fetched_from_keeps_its_jobs_in_order(
         send(" ".join(names[first : first + 10]), "jobs", "work", 0.005)
         assert "ok" in control(worker, "add_consumer", queue="jobs")
         assert "ok" in control(worker, "cancel_consumer", queue="jobs")
-    wait_until(lambda: not redis.client.exists("unacked"), "the worker holds no job")
+    wait_until(lambda: not get_records(redis, "running"), "the worker holds no job")
     # Repeated, because Celery may run the last cancel_consumer after a later add_consumer.
     wait_until(
         lambda: control(worker, "add_consumer", queue="jobs") and len(log.read()) >= len(names),

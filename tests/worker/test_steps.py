@@ -6,18 +6,24 @@ import threading
 
 import psutil
 
+from tests.support.records import get_records
+
 
 def test_a_slot_holds_one_job_and_its_next_fetch_acks_it(redis, make_worker, send, log):
     send("a b", "jobs", "late", 60)
     worker = make_worker()
     assert worker.step()
-    assert (log.read(), redis.client.hlen("unacked"), redis.client.llen("jobs")) == (["a"], 1, 1)
+    assert (log.read(), len(get_records(redis, "running")), redis.client.llen("jobs")) == (
+        ["a"],
+        1,
+        1,
+    )
     worker.finish()
     assert worker.step()
-    assert (log.read(), redis.client.hlen("unacked")) == (["a", "a done", "b"], 1)
+    assert (log.read(), len(get_records(redis, "running"))) == (["a", "a done", "b"], 1)
     worker.finish()
     assert not worker.step()
-    assert not redis.client.exists("unacked", "jobs")
+    assert not redis.client.exists("strategies:records", "jobs")
 
 
 def test_a_scheduled_job_runs_once_it_is_due_and_the_sidecar_has_promoted_it(
@@ -58,7 +64,7 @@ def test_a_stopped_worker_has_acked_its_jobs_and_left_the_rest(redis, make_worke
     worker.drain()
     worker.stop()
     assert (log.read(), redis.client.llen("jobs")) == (["a", "a done"], 1)
-    assert not redis.client.exists("unacked", "strategies:workers")
+    assert not redis.client.exists("strategies:records", "strategies:workers")
 
 
 def test_an_in_process_worker_starts_no_thread_or_process(make_worker, send, log):

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing
 
 import pytest
 
+from celery_strategies import Client
+from tests.support.records import get_records
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -36,7 +39,7 @@ def test_stock_worker_restores_abandoned_jobs_but_not_running_ones(redis, send, 
     send("long", "jobs", "late", 600)
     start_worker(**OPTIONS)
     log.wait(1)
-    [running] = redis.client.hkeys("unacked")
+    [running] = get_records(redis, "running")
     send("abandoned", "jobs", "late", 600)
     dead = start_worker(stock=True, **OPTIONS)
     log.wait(2)
@@ -44,18 +47,20 @@ def test_stock_worker_restores_abandoned_jobs_but_not_running_ones(redis, send, 
     wait_until_visible(redis)
     start_worker(stock=True, slots=2, **OPTIONS)
     assert log.wait(3) == ["long", "abandoned", "abandoned"]
-    assert redis.client.hexists("unacked", running), "the same pass has restored the running job"
+    assert get_records(redis, "running") == [running], "the same pass has restored the running job"
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
-def test_stock_worker_restores_jobs_of_the_last_strategies_worker(
-    redis, send, start_worker, log, pool
+def test_rollback_hands_the_jobs_of_the_last_strategies_worker_to_stock_workers(
+    app, send, start_worker, log, pool
 ):
     send("first", task="late")
     send("abandoned", "jobs", "late", 60)
-    ours = start_worker(pool=pool, **OPTIONS)
+    ours = start_worker(pool=pool, strategies_stale_after=2)
     log.wait(3)
     ours.crash()
-    wait_until_visible(redis)
-    start_worker(stock=True, **OPTIONS)
+    start_worker(stock=True)
+    with closing(Client(app)) as client:
+        wait_until(lambda: not client.get_snapshot().queues["jobs"].consumers, "the lease ends")
+        client.roll_back()
     assert log.wait(4) == ["first", "first done", "abandoned", "abandoned"]

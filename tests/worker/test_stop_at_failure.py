@@ -16,6 +16,7 @@ from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.snapshot import Partition
 from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.settings import Settings
+from tests.support.records import get_records
 from tests.support.waiting import sleep
 
 ORDERS = {
@@ -178,7 +179,8 @@ def test_repair_resumes_a_sequence_whose_failed_job_has_vanished(
     assert ledger.run(worker) == "a2"
     command("repair")
     assert ledger.run(worker) == ""
-    redis.client.xtrim("strategies:{jobs}:dead", 0, approximate=False)
+    redis.client.delete("strategies:{jobs}:failed")
+    redis.client.hdel("strategies:records", "a2")
     assert "1 sequence stopped at a job that is gone" in command("repair")
     assert ledger.run(worker) == "a3"
     assert "stopped" not in command("status")
@@ -214,9 +216,9 @@ def test_a_job_whose_arguments_must_not_be_kept_stops_its_sequence_without_them(
     first.die()
     worker.run_for(clock, 35)
     assert ledger.run(worker) == ""
-    [(_, failed_job)] = redis.client.xrange("strategies:{jobs}:dead")
+    [failed_job] = get_records(redis, "failed")
     assert "hunter2" not in str(failed_job)
-    assert not json.loads(failed_job["message"])["body"]
+    assert not json.loads(failed_job.message)["body"]
     jobs, selector = Client(app), JobSelector(ids=["a2"])
     assert jobs.get_job("a2").task == ("book" if how == "links" else "secret")
     assert jobs.retry(selector).skipped == {"kept without arguments": 1}

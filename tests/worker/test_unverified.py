@@ -70,7 +70,7 @@ def test_a_new_task_waits_for_a_worker_that_can_decode_it(app, redis, make_worke
     redis.client.lpush("jobs", forge("new", "application/x-new", "?", {"task": "missing"}))
     make_worker().drain()
     assert redis.client.zcard("strategies:{jobs}:scheduled") == 1
-    assert not redis.client.exists("strategies:{jobs}:dead")
+    assert not redis.client.exists("strategies:{jobs}:failed")
 
 
 def test_a_task_with_its_own_strategy_is_left_to_decode_its_messages(app, redis, make_worker):
@@ -81,4 +81,4 @@ def test_a_task_with_its_own_strategy_is_left_to_decode_its_messages(app, redis,
     redis.client.lpush("jobs", forge("raw", "application/x-protobuf", "?", {"task": "raw"}))
     make_worker().drain()
     assert redis.client.zcard("strategies:{jobs}:scheduled") == 1
-    assert not redis.client.exists("strategies:{jobs}:dead")
+    assert not redis.client.exists("strategies:{jobs}:failed")

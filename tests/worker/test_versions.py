@@ -68,7 +68,7 @@ def test_workflows_retries_broadcasts_and_failures(redis, app, start, send, log,
     assert get_error(app.send_task("no.such.task")) is NotRegistered
     assert get_error(app.send_task("exit")) is WorkerLostError
     assert worker.end() == 0
-    assert redis.client.xlen("strategies:{jobs}:dead") == 2  # The two that have failed.
+    assert redis.client.zcard("strategies:{jobs}:failed") == 2  # The two that have failed.
 
 
 def test_time_limits_deaths_and_revokes(app, start, send, log):
