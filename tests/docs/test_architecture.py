@@ -29,9 +29,11 @@ def test_redis_holds_the_job_where_the_page_says(app, redis, make_worker, monkey
     worker = make_worker("celery")
 
     def look(**_):
-        reservation = client.hexists(f"strategies:worker:{worker.context.worker_id}", "0")
-        exists = [bool(client.exists(key)) for key in ("celery", "unacked", "unacked_index")]
-        steps.append([*exists, reservation, bool(client.exists("strategies:{celery}:stats"))])
+        fields = client.hkeys(f"strategies:worker:{worker.context.worker_id}")
+        has_tag = any(each.startswith(worker.context.worker_id) for each in fields)
+        has_record = client.exists("strategies:messages", "strategies:records") == 2
+        is_listed, is_counted = map(client.exists, ("celery", "strategies:{celery}:stats"))
+        steps.append([bool(is_listed), has_record, has_tag, "0" in fields, bool(is_counted)])
 
     app.tasks["add"].apply_async((2, 3), queue="celery")
     look()
