@@ -138,7 +138,7 @@ class Cancellation:
         return [
             job
             for part in self._search_again(task_ids, UNFINISHED_STATES)
-            for job in part.select_records(part.store.find_records(task_ids), with_places=False)
+            for job in part.select_records(part.store.find_records(task_ids))
         ]
 
     def _remove_waiting(self, jobs: Sequence[Job]) -> list[str]:
@@ -199,7 +199,7 @@ class Cancellation:
         jobs: dict[str, Job] = {}
         for part in self._search_again(task_ids, [JobState.RUNNING]) if task_ids else ():
             records = part.store.find_records(list(task_ids))
-            jobs |= {job.id: job for job in part.select_records(records, with_places=False)}
+            jobs |= {job.id: job for job in part.select_records(records)}
             if missing := set(task_ids).difference(jobs):
                 jobs |= {job.id: job for job in part.find_without_record((), missing)}
         return list(jobs.values())

@@ -95,12 +95,14 @@ class Search:
     @cached_property
     def queues(self) -> list[str]:
         """The queues to search."""
+        max_keys = MAX_KEYS_FOR_IDS if self.selector.ids else MAX_SCANNED_KEYS
+        return self._find_queues(math.inf if self._thorough else max_keys)
+
+    def _find_queues(self, max_keys: float) -> list[str]:
+        """Return the queues to search. Those that only producers know are missing in a database with more keys."""
         names = {self.selector.queue or ""}
         if self.selector.queue is None:
-            max_keys = MAX_KEYS_FOR_IDS if self.selector.ids else MAX_SCANNED_KEYS
-            names = find_declared_queues(
-                self.app, self.store, math.inf if self._thorough else max_keys
-            )
+            names = find_declared_queues(self.app, self.store, max_keys)
             for part in self.parts:
                 names.update(part.options, *(worker.queues for worker in part.workers))
         return sorted(name for name in names if not self.ignores(name))
@@ -142,33 +144,31 @@ class Search:
         return iter(sorted(jobs, key=lambda job: job.started_at or math.inf))
 
     def locate(self, task_ids: Collection[str]) -> Iterator[Job]:
-        """Yield the selected jobs with these ids, the finished ones last and newest first.
-
-        Only for ids without an unfinished record, read Kombu's keys. A job that gets its record meanwhile is then found
-        by a second look at the records.
-        """
-        ended = (RecordState.FAILED, RecordState.SUCCEEDED)
-        missing, finished = set(task_ids), dict[object, Job]()
-        for is_last_look in (False, True):
-            for part in self.parts:
-                records = list(part.store.find_records(sorted(missing)))
-                missing -= {each.id for each in records if each.state not in ended}
-                for job in part.select_records(records):
-                    if job.state in FINISHED_STATES:
-                        finished[
-                            job.partition, job.stored.record and job.stored.record.reference
-                        ] = job
-                    elif not self.ignores(job.queue):
-                        yield job
-            if is_last_look or not missing:
-                break
-            found = set()
-            for part in self.parts:
-                for job in part.find_without_record(self.queues, missing):
-                    found.add(job.id)
-                    yield job
-            missing -= found
+        """Yield the selected jobs with these ids, the finished ones last and newest first."""
+        finished = dict[object, Job]()
+        for job in self._look_everywhere(set(task_ids)):
+            if job.stored.record and job.state in FINISHED_STATES:
+                finished[job.partition, job.stored.record.reference] = job
+            elif not self.ignores(job.queue):
+                yield job
         yield from sorted(finished.values(), key=lambda job: job.since or 0, reverse=True)
+
+    def _look_everywhere(self, missing: set[str]) -> Iterator[Job]:
+        """Look at the records, at Kombu's keys, and at the records again, until no id lacks an unfinished job."""
+        for part in self.parts:
+            yield from part.find_by_id(missing)
+        searched = list[str]()
+        # Finding the queues that only producers know takes a scan of all keys, so those come last.
+        for get_queues in (lambda: self._find_queues(max_keys=-1), lambda: self.queues):
+            if missing and (queues := sorted(set(get_queues()).difference(searched))):
+                searched += queues
+                ids = set(missing)
+                for part in self.parts:
+                    for job in part.find_without_record(queues, ids):
+                        missing.discard(job.id)
+                        yield job
+        for part in self.parts if missing else ():
+            yield from part.find_by_id(missing, searched)
 
 
 class StoreSearch:
@@ -228,6 +228,29 @@ class StoreSearch:
         records = self.store.read_records(references)
         return self.select_records([each for each in records if each.state is RecordState.RUNNING])
 
+    def find_by_id(self, missing: set[str], queues: Iterable[str] = ()) -> list[Job]:
+        """Return the selected jobs with these ids that have a record. Remove the ids of all unfinished ones.
+
+        A job that is retried or moved returns to the back of Kombu's list. So that it cannot slip past a search that
+        way, the same call reads the newest messages of *queues*.
+        """
+        lists = [
+            (queue, JobList(self.store.keys.kombu_list(queue, priority), priority, 0))
+            for queue in queues
+            for priority in get_own_priorities(self.app, self.store, queue)
+        ]
+        found, listed = list[StoredJob](), dict[bytes, StoredJob]()
+        keys = [job_list.key for _, job_list in lists]
+        for first, second, raw in list(self.store.find_with_newest(sorted(missing), keys)):
+            if isinstance(first, int):
+                listed[raw] = StoredJob(raw, lists[first][0], None, lists[first][1], second)
+            else:
+                record = JobRecord.parse(first, second, raw)
+                found.append(self._place(record))
+                if record.state not in (RecordState.FAILED, RecordState.SUCCEEDED):
+                    missing.discard(record.id)
+        return self.select(found + _having_ids(listed.values(), missing))
+
     def find_without_record(self, queues: Iterable[str], ids: Collection[str]) -> Iterator[Job]:
         """Yield the selected jobs with these ids in Kombu's lists, and then those that stock workers hold."""
         # Twice the length, because jobs that return to the front make the reader repeat some.
@@ -239,9 +262,7 @@ class StoreSearch:
         if JobState.RUNNING in self.states:
             batches.append(self.reader.iter_stock_reservations())
         for batch in chain.from_iterable(batches):
-            found = (summarize_message(parse_envelope(each.raw)).task_id for each in batch)
-            pairs = zip(batch, found, strict=True)
-            yield from self.select([each for each, name in pairs if each.get_id(name) in ids])
+            yield from self.select(_having_ids(batch, ids))
 
     def iter_waiting(self, queue: str) -> Iterator[list[Job]]:
         """Yield batches of a queue's selected jobs that are queued or scheduled, each tenant's in their order."""
@@ -340,25 +361,24 @@ class StoreSearch:
 
     # From what is stored to jobs
 
-    def select_records(self, records: Iterable[JobRecord], with_places: bool = True) -> list[Job]:
-        """Return the selected jobs among some records. Without places, a queued job's state and position are vague."""
-        return self.select(
-            [StoredJob.from_record(each, *self._get_place(each, with_places)) for each in records]
-        )
+    def select_records(self, records: Iterable[JobRecord]) -> list[Job]:
+        """Return the selected jobs among some records. A queued job's state and position are not read."""
+        return self.select([self._place(each, is_exact=False) for each in records])
 
-    def _get_place(self, record: JobRecord, is_needed: bool) -> tuple[JobList | None, int]:
-        """Return the list in which a job is queued, and the number of jobs before it."""
+    def _place(self, record: JobRecord, *, is_exact: bool = True) -> StoredJob:
+        """Return a job with the list in which it is queued, and the number of jobs before it."""
         queue, priority = record.fields["queue"], int(record.fields["priority"])
         if record.state not in (RecordState.QUEUED, RecordState.OUTBOX):
-            return None, 0
-        if record.state is RecordState.OUTBOX or not is_needed:
-            return JobList(self.store.keys.kombu_list(queue, priority), priority, 0), 0
+            return StoredJob.from_record(record)
+        if record.state is RecordState.OUTBOX or not is_exact:
+            key = self.store.keys.kombu_list(queue, priority)
+            return StoredJob.from_record(record, JobList(key, priority, 0))
         key = self.store.keys.jobs(queue, priority, record.subqueue)
-        index = (
-            each for each in self._get_index(queue, [record.subqueue.tenant]) if each.key == key
-        )
-        job_list = next(index, JobList(key, priority, 0, "jobs", *record.subqueue))
-        return queries.get_position(self.store, job_list, record.reference)
+        index = self._get_index(queue, [record.subqueue.tenant])
+        unlisted = JobList(key, priority, 0, "jobs", *record.subqueue)
+        job_list = next((each for each in index if each.key == key), unlisted)
+        place = queries.get_position(self.store, job_list, record.reference)
+        return StoredJob.from_record(record, *place)
 
     def select(self, stored_jobs: Sequence[StoredJob]) -> list[Job]:
         """Return the selected ones among some jobs."""
@@ -421,3 +441,10 @@ class StoreSearch:
                 or build_queue_options(Queue(queue), read_settings(self.app.conf)[0]).tenant_header
             )
         return self._tenant_headers[queue]
+
+
+def _having_ids(jobs: Iterable[StoredJob], ids: Collection[str]) -> list[StoredJob]:
+    """Return those of some jobs without a record that have one of some ids."""
+    return [
+        job for job in jobs if job.get_id(summarize_message(parse_envelope(job.raw)).task_id) in ids
+    ]

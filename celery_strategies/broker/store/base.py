@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
+from itertools import starmap
 from typing import Any, Literal
 
 from redis.exceptions import NoScriptError
@@ -91,19 +92,25 @@ class BaseStore:
 
     def read_records(self, references: Sequence[bytes]) -> Iterator[JobRecord]:
         """Yield those of some records that exist."""
-        return self._read_records(references, are_ids=False)
+        return starmap(JobRecord.parse, self._read_records(references, are_ids=False))
 
     def find_records(self, task_ids: Sequence[str]) -> Iterator[JobRecord]:
         """Yield the records of the jobs with these task ids."""
-        names = [each.encode(errors="replace") for each in task_ids if "\0" not in each]
-        return self._read_records(names, are_ids=True)
+        return starmap(JobRecord.parse, self.find_with_newest(task_ids, ()))
 
-    def _read_records(self, names: Sequence[bytes], are_ids: bool) -> Iterator[JobRecord]:
+    def find_with_newest(self, task_ids: Sequence[str], lists: Sequence[str]) -> Iterator[Reply]:
+        """Yield the triples of ``read_records.lua`` for some task ids, and for the newest messages of some lists."""
+        names = [each.encode(errors="replace") for each in task_ids if "\0" not in each]
+        return self._read_records(names, are_ids=True, lists=lists)
+
+    def _read_records(
+        self, names: Sequence[bytes], are_ids: bool, lists: Sequence[str] = ()
+    ) -> Iterator[Reply]:
         """Run ``read_records.lua`` until it has read all names."""
         start = 0
         while page := names[start : start + PAGE_SIZE]:
-            count, *flat = self.run_script("read_records", int(are_ids), *page)
-            yield from map(JobRecord.parse, flat[::3], flat[1::3], flat[2::3])
+            count, *flat = self.run_script("read_records", int(are_ids), *page, keys=lists)
+            yield from zip(flat[::3], flat[1::3], flat[2::3], strict=True)
             start += count
 
     def return_jobs(self) -> None:

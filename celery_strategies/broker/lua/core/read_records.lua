@@ -1,11 +1,17 @@
 -- Read records with their messages, until the byte budget is spent.
+-- KEYS: Kombu's lists whose newest messages to read too, at the same moment, and then the key `nothing`
 -- ARGV: prefix, 1 if the names are task ids and 0 if they are references, name, ...
--- Returns: {the number of names that were read, then for each record that exists: reference, record, message}
+-- Returns: {the number of names that were read, then for each record that exists: reference, record, message,
+--   then for each of those messages: the index of its list from 0, the number of messages before it, message}
 -- Safe to repeat: it changes nothing.
 local budget = require('budget')
-local call = require('commands').call
+local commands = require('commands')
 local jobs = require('jobs')
 local keys = require('keys')
+
+local call = commands.call
+
+local NEWEST = 20
 
 local reply = { 0 }
 for i = 3, #ARGV do
@@ -19,5 +25,14 @@ for i = 3, #ARGV do
     budget.spend(message)
   end
   reply[1] = i - 2
+end
+for i = 1, #KEYS - 1 do
+  local length = commands.call_list('LLEN', KEYS[i]) or 0
+  for n = 1, math.min(NEWEST, length) do
+    if budget.has_remaining() then
+      reply[#reply + 1], reply[#reply + 2], reply[#reply + 3] = i - 1, length - n, call('LINDEX', KEYS[i], n - 1)
+      budget.spend(reply[#reply])
+    end
+  end
 end
 return reply
