@@ -205,7 +205,7 @@ def test_a_job_that_a_worker_would_discard_is_not_retried(jobs, store, publish, 
     publish("expired", expires=-1)
     fail_next()
     fail_next()
-    store.add_revoked(["revoked"], 60, 10)
+    store.revoke(["revoked"], 60, 10)
     assert jobs.retry(JobSelector()).skipped == {"revoked": 1, "expired": 1}
     assert find(states=["failed"]) == "expired revoked"
 

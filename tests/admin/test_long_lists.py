@@ -10,14 +10,16 @@ import pytest
 from celery_strategies.admin import Client, JobSelector
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.constants import MAX_LREM_DEPTH
+from celery_strategies.broker.constants import DUE_BELOW
 from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.broker.operations.audit import iter_audit_log
 from celery_strategies.broker.operations.browse import MAX_BATCH_BYTES, MessageReader
-from celery_strategies.broker.operations.queries import get_kombu_lists
+from celery_strategies.broker.operations.editing import adopt
+from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH, get_kombu_lists
 from celery_strategies.errors import StrategiesError
+from tests.support.waiting import wait_until
 
-COUNT = 3 * MAX_LREM_DEPTH
+COUNT = 3 * MAX_EDITED_LENGTH
 UNWANTED = JobSelector(queue="jobs", task="unwanted")
 WANTED = [number for number in range(COUNT) if number % 3]
 
@@ -43,7 +45,8 @@ def backlog(request, redis, store):
         while store.classify("test", QueueSpec("jobs")):
             pass
     if request.param == "due":
-        redis.client.rename("strategies:{jobs}:jobs:0:a", "strategies:{jobs}:due:0:a")
+        scores = {number: 2 * DUE_BELOW + number for number in range(COUNT)}
+        assert redis.client.zadd("strategies:{jobs}:jobs:0:a", scores, xx=True, ch=True) == COUNT
     return request.param
 
 
@@ -72,7 +75,6 @@ def test_both_queues_keep_their_order_in_a_move(app, store, backlog, redis):
     assert list_numbers(jobs) == WANTED
     assert list_numbers(jobs, "other") == list(range(0, COUNT, 3))
     assert store.get_backlog(QueueSpec("jobs")) == len(WANTED)
-    assert not redis.client.keys("*scanned*")
     assert backlog != "plain" or redis.client.llen("jobs") == len(WANTED)
 
 
@@ -113,12 +115,20 @@ def test_a_killed_move_loses_and_doubles_nothing_and_can_be_repeated(
     assert sorted(left + moved) == list(range(COUNT))
     assert collect_snapshot(app, store).get_queue("jobs").counts.waiting == len(left)
     assert next(iter_audit_log(store)).details["unfinished"]
-    store.connection.execute("DEL", "strategies:{jobs}:editor")  # Instead of waiting for the lease.
     assert jobs.move(UNWANTED, "other").changed == COUNT // 3 - len(moved)
     assert fetch() == WANTED
 
 
-def test_ctrl_c_returns_the_scanned_jobs_to_where_stock_workers_see_them(app, store, redis):
+def test_repeating_a_killed_edit_returns_the_rest_to_where_stock_workers_see_them(
+    app, redis, store
+):
+    redis.client.lpush("jobs", *map(build_message, range(COUNT)))
+    adopt(store, "jobs", 0, COUNT)
+    assert Client(app).delete(UNWANTED).changed == COUNT // 3
+    assert [get_number(raw) for raw in reversed(redis.client.lrange("jobs", 0, -1))] == WANTED
+
+
+def test_ctrl_c_returns_the_adopted_jobs_to_where_stock_workers_see_them(app, store, redis):
     redis.client.lpush("jobs", *map(build_message, range(COUNT)))
 
     def interrupt(changed):
@@ -141,7 +151,7 @@ def test_a_reader_skips_and_repeats_nothing_while_jobs_come_and_go(store, redis,
     redis.client.lpush("jobs", *map(build_message, range(COUNT)))
     [job_list], new_numbers = get_kombu_lists(store, "jobs", [0]), itertools.count(COUNT)
     seen, fetched = [], set()
-    for batch in MessageReader(store).iter_list(job_list):
+    for batch in MessageReader(store).iter_list("jobs", job_list):
         seen += [get_number(message.raw) for message in batch]
         redis.client.lpush("jobs", build_message(next(new_numbers)))
         fetched.update(map(get_number, redis.client.rpop("jobs", fetched_per_batch) or ()))
@@ -154,7 +164,7 @@ def test_a_reader_takes_fewer_large_messages_at_once(store, redis):
         "jobs", *(build_message(number, MAX_BATCH_BYTES // 5) for number in range(50))
     )
     [job_list] = get_kombu_lists(store, "jobs", [0])
-    sizes = [len(batch) for batch in MessageReader(store).iter_list(job_list)]
+    sizes = [len(batch) for batch in MessageReader(store).iter_list("jobs", job_list)]
     assert (sum(sizes), max(sizes[1:])) == (50, 3)
 
 
@@ -169,8 +179,44 @@ def test_an_operation_changes_no_more_jobs_than_its_dry_run_has_counted(app, sto
     assert [result.changed for result in results] == [3, 3]
 
 
-def test_a_list_says_that_it_may_miss_jobs_while_another_operator_scans(app, store, redis):
+def test_a_list_is_complete_while_another_operator_edits(app, store, redis):
     redis.client.lpush("jobs", *map(build_message, range(COUNT)))
-    jobs, flags = Client(app), []
-    jobs.delete(UNWANTED, on_progress=lambda _: flags.append(jobs.list_jobs().may_be_incomplete))
-    assert (flags[-1], jobs.list_jobs().may_be_incomplete) == (True, False)
+    jobs, seen = Client(app), []
+
+    def list_once(changed):
+        if changed > COUNT // 6 and not seen:
+            seen.extend(list_numbers(jobs))
+
+    jobs.delete(UNWANTED, on_progress=list_once)
+    assert [number for number in seen if number % 3] == WANTED
+
+
+def test_an_edit_leaves_the_other_messages_as_they_were_and_new_ones_behind_them(app, redis):
+    messages = list(map(build_message, range(COUNT)))
+    redis.client.lpush("jobs", *messages)
+    new = []
+
+    def publish(_):
+        new.append(build_message(COUNT + 3 * len(new)))
+        redis.client.lpush("jobs", new[-1])
+
+    assert Client(app).delete(UNWANTED, on_progress=publish).changed == COUNT // 3
+    assert redis.client.lrange("jobs", 0, -1)[::-1] == [messages[each] for each in WANTED] + new
+    assert not redis.client.exists("strategies:records", "strategies:messages")
+
+
+def test_a_long_backlog_is_cancelled_beside_a_real_worker(app, redis, send, start_worker, log):
+    app.conf.worker_enable_remote_control = False
+    for number in range(0, COUNT, 2):
+        send(str(number), task_id=str(number))
+        send("unwanted", "jobs", "late", task_id=str(number + 1))
+    client = Client(app)
+    start_worker(pool="threads")
+    log.wait(1)
+    changed = client.cancel(JobSelector(task="late")).changed
+    ran_before = log.read().count("unwanted")
+    wait_until(lambda: str(COUNT - 2) in log.read(), "the last job has run", 120)
+    assert [int(each) for each in log.read() if each.isdigit()] == list(range(0, COUNT, 2))
+    # The job that the slot had when the call returned may not have written yet.
+    assert log.read().count("unwanted") - ran_before <= 1
+    assert changed >= COUNT // 2 - ran_before - 1 > 0

@@ -41,8 +41,9 @@ def every_state(app, make_worker, send, command):
     def broken(name):
         raise KeyError
 
-    worker = make_worker(slots=2, strategies_fair_share=True)
+    worker = make_worker(slots=2, strategies_fair_share=True, strategies_keep_succeeded=1)
     command("pause --task late")
+    send("a", tenant="acme", task_id="succeeded")
     send("a", task="broken", tenant="acme", task_id="failed")
     send("a", task="alone", tenant="acme", task_id="running")
     send("a", task="alone", tenant="acme", task_id="throttled")
@@ -150,7 +151,7 @@ def test_a_job_that_never_ends_is_never_missing(
 ):
     """Before each command of the search, the worker or an operator takes a few steps."""
     rng = random.Random(seed)
-    monkeypatch.setattr(browse, "SCAN_BATCH_SIZE", 3)
+    monkeypatch.setattr(browse, "MAX_BATCH_SIZE", 3)
 
     @app.task(name="forever", shared=False, bind=True, max_retries=None)
     @limit(rate="8/s", burst=8)
@@ -185,15 +186,16 @@ def test_a_job_that_never_ends_is_never_missing(
 
 
 def test_jobs_that_are_scheduled_behind_a_search_are_found(queues, make_worker, send, monkeypatch):
-    worker, scan_scheduled = make_worker(), browse.MessageReader.scan_scheduled
+    worker, get_kombu_lists = make_worker(), queries.get_kombu_lists
     for name in "abcd":
-        send(name, task_id=name, countdown=600)
+        send(name, task_id=name, countdown=None if name == "d" else 600)
 
-    def scan_and_fetch(reader, queue):
-        yield from scan_scheduled(reader, queue)
-        worker.step()  # Schedules the jobs behind the first with it, except for the last.
+    def fetch_and_read(*args):
+        monkeypatch.undo()
+        worker.step()  # Schedules the first three.
+        return get_kombu_lists(*args)
 
-    monkeypatch.setattr(browse.MessageReader, "scan_scheduled", scan_and_fetch)
+    monkeypatch.setattr(queries, "get_kombu_lists", fetch_and_read)
     states = get_states(queues, list("abcd"), queue="jobs")
     assert [state.value for state in states.values()] == [
         "scheduled",
@@ -203,17 +205,17 @@ def test_jobs_that_are_scheduled_behind_a_search_are_found(queues, make_worker, 
     ]
 
 
-def test_a_search_is_repeated_if_an_operator_moves_a_job_behind_it(app, queues, send, monkeypatch):
+def test_a_job_that_an_operator_moves_behind_a_search_is_found(app, queues, send, monkeypatch):
     send("a", "later", task_id="moved")
     send("b", "jobs")
-    scan_list, moves = browse.MessageReader.scan_list, ["jobs"]
+    iter_list, moves = browse.MessageReader.iter_list, ["jobs"]
 
-    def scan_and_move(reader, job_list):
-        yield from scan_list(reader, job_list)
+    def read_and_move(*args):
+        yield from iter_list(*args)
         if moves:
             Client(app).move(JobSelector(queue="later"), moves.pop())
 
-    monkeypatch.setattr(browse.MessageReader, "scan_list", scan_and_move)
+    monkeypatch.setattr(browse.MessageReader, "iter_list", read_and_move)
     assert get_states(queues, ["moved"]) == {"moved": JobState.WAITING}
 
 
@@ -256,12 +258,10 @@ def test_an_interruption_reaches_the_caller_and_leaves_no_reply_behind(queues, s
     assert queues.get_backlog("jobs").total == 1
 
 
-def test_a_search_leaves_only_keys_that_expire(queues, redis, send):
+def test_a_search_writes_nothing(queues, redis, send):
     send("a")
     get_states(queues, ["gone"], timeout=30)
-    keys = redis.client.keys("strategies:*")
-    assert sorted(keys) == ["strategies:lookup:gone", "strategies:lookups"]
-    assert all(redis.client.pttl(key) <= 30_001 and redis.client.pttl(key) != -1 for key in keys)
+    assert redis.client.keys("strategies:*") == []
 
 
 @pytest.mark.parametrize("sorted_jobs", [0, 3, 6], ids=["new", "half sorted", "sorted"])

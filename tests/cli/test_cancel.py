@@ -9,18 +9,18 @@ from unittest.mock import Mock
 import pytest
 from celery import chord, signals
 
-from celery_strategies import Client, JobSelector, debounce, unique
-from celery_strategies.admin.jobs import cancel
-from celery_strategies.broker.constants import MAX_LREM_DEPTH
+from celery_strategies import Client, JobSelector, debounce, setup, unique
+from celery_strategies.admin.jobs import cancel, operation
+from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
 from celery_strategies.broker.models import (
     Checkpoint,
     Placement,
     QueueOptions,
     QueueSpec,
     RaisedError,
-    with_checkpoint,
 )
 from celery_strategies.broker.operations.audit import iter_audit_log
+from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH
 from celery_strategies.cluster.control import REVOKE_RETENTION
 from tests.support import signing
 from tests.support.client import cancel_job
@@ -195,7 +195,7 @@ def test_no_running_job_is_reported_as_cancelled_unless_redis_keeps_its_revoke(
 ):
     monkeypatch.setattr(cancel, "REVOKE_RETENTION", (REVOKE_RETENTION[0], 2))
     start("a")
-    store.add_revoked(["x", "y"], 10**6, 2)
+    store.revoke(["x", "y"], 10**6, 2)
     assert "1 job skipped: Redis has too many revokes" in command("jobs cancel a -f", 1)
     assert not cancel_job(queues, "a")
     assert get_revoked() == ["x", "y"]
@@ -237,7 +237,7 @@ def test_a_waiting_job_is_gone_at_once_and_blocks_nothing(
 
 def test_a_cancel_deep_in_a_list_leaves_the_rest_to_stock_workers(redis, send, store, queues):
     store.set_queue_options("jobs", FAIR)
-    send("x " * (MAX_LREM_DEPTH + 1), tenant="acme")
+    send("x " * (MAX_EDITED_LENGTH + 1), tenant="acme")
     send("a", task_id="a", tenant="acme")
     send("y", tenant="acme")
     last, _, *others = redis.client.lrange("jobs", 0, -1)
@@ -362,9 +362,54 @@ def test_a_retry_keeps_the_saved_state_unless_it_starts_over(
 ):
     saved = Checkpoint("Nw==", "application/json", "utf-8", 0.7)
     send("a")
-    redis.client.lpush("jobs", with_checkpoint(redis.client.rpop("jobs").encode(), saved))
+    envelope = json.loads(redis.client.rpop("jobs"))
+    envelope["properties"][CHECKPOINT_PROPERTY] = saved._asdict()
+    redis.client.lpush("jobs", json.dumps(envelope))
     store.keep_failed(fake_worker().fetch().tag, RaisedError("KeyError", "", ""))
     assert command(f"jobs retry -f {option}") == "1 job retried\n"
     envelope = json.loads(fake_worker().fetch().message)
     assert Checkpoint.from_envelope(envelope) == (None if option else saved)
     assert next(iter_audit_log(store)).details.get("start_over") == (True if option else None)
+
+
+@pytest.mark.parametrize("place", ["new", "classified", "scheduled"])
+@pytest.mark.parametrize("detour", ["none", "move", "rollback", "edit"])
+def test_a_revoked_job_does_not_run_after_days_and_detours(
+    app, clock, redis, command, send, store, make_worker, log, monkeypatch, place, detour
+):
+    app.conf.update(strategies_fair_share=place == "classified", imports=["celery_strategies"])
+    setup(app)
+    for name in "ab":
+        send(name, task_id=name, tenant="acme", countdown=60 if place == "scheduled" else None)
+    if place != "new":
+        first = make_worker()
+        first.drain() if place == "scheduled" else store.classify("test", QueueSpec("jobs"))
+        first.stop()
+    store.revoke(["a"], *REVOKE_RETENTION)
+    if place != "new":  # The record is enough.
+        redis.client.delete("strategies:revoked")
+    clock.advance(30 * 86_400)
+    if detour == "edit":
+        monkeypatch.setattr(operation, "MAX_EDITED_LENGTH", 0)
+    lines = {
+        "move": "jobs move --to other --create -f",
+        "rollback": "rollback",
+        "edit": "jobs delete --task late -f",
+    }
+    command(lines.get(detour, "status"))
+    make_worker("jobs,other").drain()
+    assert log.read() == ["b"]
+
+
+def test_a_stock_worker_does_not_run_a_revoked_job_after_a_rollback(
+    command, send, store, start_worker, log
+):
+    store.set_queue_options("jobs", FAIR)
+    for name in "abc":
+        send(name, task_id=name, tenant="acme")
+    store.classify("test", QueueSpec("jobs"))
+    store.revoke(["a"], *REVOKE_RETENTION)
+    command("jobs cancel b -f")
+    assert command("rollback").startswith("2 jobs moved")
+    start_worker(stock=True, pool="solo")
+    assert log.wait(1) == ["c"]

@@ -9,6 +9,8 @@ import sys
 
 import pytest
 
+from celery_strategies import Client
+from celery_strategies.admin.checks import doctor
 from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import project_environment
 
@@ -91,3 +93,34 @@ def test_the_last_worker_says_what_stock_workers_cannot_see(make_worker, send, c
     assert "Stock workers cannot see" not in caplog.text
     last.context.close()
     assert "leaves in jobs (3). They wait" in caplog.text
+
+
+def test_a_rollback_names_the_stopping_workers_that_still_run_jobs(
+    app, send, start_worker, command, log
+):
+    worker = start_worker(strategies_heartbeat_interval=0.5, strategies_stale_after=5)
+    send("a", "jobs", "late", 600)
+    log.wait(1)
+    worker.begin_shutdown()
+    wait_until(lambda: Client(app).get_snapshot().workers[0].stopping, "Redis knows of the stop")
+    output = command("rollback")
+    assert "is stopping, and still runs 1 job. If it is killed" in output
+    assert "run rollback again" in output
+    worker.crash()
+    assert command("rollback") == "0 jobs moved. Stock workers can now see all jobs of jobs\n"
+    start_worker(stock=True, pool="threads")
+    assert log.wait(2) == ["a", "a"]
+
+
+@pytest.mark.parametrize("line", ["status", "doctor"])
+def test_the_jobs_of_the_last_dead_worker_point_to_rollback(
+    send, fake_worker, command, monkeypatch, line
+):
+    monkeypatch.setattr(doctor, "poll_stock_workers", lambda *_: {})
+    send("a")
+    dead, alive = fake_worker("dead"), fake_worker("alive")
+    dead.fetch()
+    dead.expire_lease()
+    assert "strategies rollback" not in command(line)
+    alive.store.unregister("alive")
+    assert "for stock workers run `celery strategies rollback`" in command(line)

@@ -25,6 +25,7 @@ from celery_strategies.broker.operations.limits import get_overrides
 from celery_strategies.cluster.stores import open_partitions
 from celery_strategies.topics import EventBus
 from tests.cluster.project import add_tasks
+from tests.support.records import get_records
 from tests.support.redis_cluster import PARTITIONS
 from tests.support.waiting import wait_until
 
@@ -271,7 +272,12 @@ def test_purge_reaches_every_partition_of_a_queue(cluster, app, map_queues, star
     map_queues(jobs=["a", "b"])
     send(" ".join("x" * 30), countdown=3600)
     start("jobs", "--partition", "a", pool="solo")
-    wait_until(lambda: not cluster.get_primary("a").client.exists("{a}:jobs", "{a}:unacked"))
+    primary = cluster.get_primary("a")
+    wait_until(
+        lambda: (
+            not primary.client.exists("{a}:jobs") and not get_records(primary, "running", "{a}:")
+        )
+    )
     assert app.control.purge() == 30
     assert "No job matches" in command("jobs list")
 
