@@ -12,6 +12,7 @@ from typing import Any
 
 from kombu import Connection
 
+from celery_strategies.broker.constants import UNIQUE_FIELD
 from celery_strategies.broker.keys import Keys
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
@@ -20,13 +21,15 @@ from celery_strategies.broker.models import (
     Placement,
     QueueOptions,
     QueueSpec,
+    RecordState,
     RequeueReason,
     Reservation,
     TaskLimit,
+    UniqueClaim,
     WorkerInfo,
 )
-from celery_strategies.broker.operations.browse import MessageReader
-from celery_strategies.broker.operations.editing import Edit, QueueEditor
+from celery_strategies.broker.operations.browse import MessageReader, StoredJob
+from celery_strategies.broker.operations.editing import Edit, apply_edits
 from celery_strategies.broker.publish import UniqueCall
 from celery_strategies.broker.store import Store
 from celery_strategies.cluster.stores import open_partitions
@@ -176,7 +179,9 @@ class Fleet:
 
     def debounce(self, name: str) -> None:
         """Call a debounced task of the tenant a, with the key ``ab``. Its job is due at once."""
-        message, token = build_message(name, "a"), name.encode().hex()
+        token = name.encode().hex()
+        claim = {UNIQUE_FIELD: UniqueClaim("ab", token, "debounce").encode()}
+        message = json.dumps(json.loads(build_message(name, "a")) | claim)
         now_ms = 1000 * time.time()
         call = UniqueCall(message, "ab", token, "debounce", "call", name, "work", "jobs", 0, now_ms)
         self.store.run_script("publish_unique", *call.get_arguments())
@@ -207,22 +212,25 @@ class Fleet:
         for name in names.split():
             self.slots.pop(name).ack()
 
+    def read_jobs(self, state: RecordState, queue: str = "jobs") -> list[StoredJob]:
+        """Return the scheduled, failed or succeeded jobs, earliest first."""
+        batches = MessageReader(self.store).iter_set(queue, state, None)
+        return [job for batch in batches for job in batch][::-1]
+
+    def read_failed(self, queue: str = "jobs") -> list[StoredJob]:
+        return self.read_jobs(RecordState.FAILED, queue)
+
     def retry_failed_jobs(self, queue: str = "jobs") -> int:
         """Move all failed jobs to the back of their queue, and return their number."""
-        failed_jobs = [
-            failed_job
-            for batch in MessageReader(self.store).iter_failed(queue)
-            for failed_job in batch
-        ]
         return self.apply(
-            queue, [Edit(each, each.raw, queue, each.priority) for each in failed_jobs]
+            Edit(job, job.record.message, queue, int(job.record.fields["priority"]))
+            for job in self.read_failed(queue)
+            if job.record
         )
 
-    def apply(self, queue: str, edits: Iterable[Edit]) -> int:
+    def apply(self, edits: Iterable[Edit]) -> int:
         """Apply edits, and return the number of jobs changed."""
-        counts: list[int] = []
-        QueueEditor(self.store, queue, counts.append).apply(edits)
-        return sum(counts)
+        return sum(map(sum, apply_edits(self.store, edits)))
 
     def all_keys(self) -> set[str]:
         """Return the names of all keys."""
