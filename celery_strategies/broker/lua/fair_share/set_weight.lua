@@ -19,7 +19,11 @@ end
 -- A copy in one field, so that a snapshot need not scan the hash.
 local overrides = cjson.decode(call('HGET', keys.state(queue), 'weight_overrides') or '{}')
 overrides[tenant] = weight and ARGV[4]
-call('HSET', keys.state(queue), 'weight_overrides', cjson.encode(overrides))
+if next(overrides) then
+  call('HSET', keys.state(queue), 'weight_overrides', cjson.encode(overrides))
+else
+  call('HDEL', keys.state(queue), 'weight_overrides')
+end
 for priority = 0, constants.LAST_PRIORITY do
   fair_share.adjust(queue, priority, tenant, fair_share.get_stride(queue, priority, tenant) - old_strides[priority])
 end
