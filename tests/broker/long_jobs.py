@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from celery_strategies.broker.constants import DUE_AT_PROPERTY
+from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, DUE_AT_PROPERTY
 from celery_strategies.broker.models import (
     Checkpoint,
     Competition,
@@ -15,12 +15,12 @@ from celery_strategies.broker.models import (
     LimitId,
     QueueOptions,
     Verdict,
-    with_checkpoint,
+    encode_properties,
 )
-from tests.broker.model import Job, scale_rule
+from tests.broker.model import Job, State, scale_rule
 from tests.broker.preemption_model import PreemptionModel
 from tests.broker.simulated_store import SimulatedStore
-from tests.broker.simulation import Delivery, Simulation, Worker
+from tests.broker.simulation import Delivery, Simulation, Worker, get_name
 
 #: In seconds. A revoke outlasts every simulation.
 TIME_SLICE, REVOKE_TTL = 0.3, 10**7
@@ -91,8 +91,7 @@ class LongJobSimulation(Simulation):
         # Without a verdict, a job yields because its worker shuts down.
         if self.chance(0.7 if queue else 0.2):
             self.check()
-            job = self._settle(worker, slot, self._prepare_yield(delivery))
-            self._requeue_yielded(job, is_ordered=bool(delivery.reservation.sequence_id))
+            self.yield_job(worker, slot)
 
     def _prepare_save(self, delivery: Delivery) -> Callable[..., tuple[Verdict, str | None]]:
         """Return the call that saves a job's next state, and keep it to be delivered later."""
@@ -104,10 +103,13 @@ class LongJobSimulation(Simulation):
     ) -> tuple[Verdict, str | None]:
         """Let a call arrive. Only the newest call of a job that is still in its slot saves anything."""
         job, reservation = delivery.job, delivery.reservation
-        message = with_checkpoint(reservation.message or b"", Checkpoint(str(number)))
+        envelope, checkpoint = json.loads(reservation.message or b""), Checkpoint(str(number))
+        properties = encode_properties(envelope, checkpoint)
+        envelope["properties"][CHECKPOINT_PROPERTY] = checkpoint._asdict()
+        message = json.dumps(envelope).encode()
         is_restricted = self.model.is_restricted(job)
         verdict, queue = self.store.checkpoint(
-            reservation.tag, number, job.name, message, competition
+            reservation.tag, number, job.id, properties, competition
         )
         self.log("checkpoint", job, number, reservation.tag, bool(competition), verdict, queue)
         held = [each for worker in self.workers for each in worker.deliveries.values()]
@@ -119,15 +121,13 @@ class LongJobSimulation(Simulation):
             )
             job.saved_state, job.has_yielded = str(number), False
             job.has_state = not self._detached
-        stored = self.store.connection.execute(
-            "HGET", self.store.keys.unacked, reservation.tag.encode()
-        )
+        stored, _ = self.store.get_reserved_message(reservation.tag)
         assert bool(stored) == is_held, f"a late checkpoint has brought back {job}"
         if stored:
-            self._check_checkpoint(job, json.loads(stored)[0])
+            self._check_checkpoint(job, stored)
         if delivery.was_taken_over:
             assert verdict is Verdict.REQUEUED, f"{job} was requeued, but got {verdict}"
-        elif job.name in self.model.revoked:
+        elif (is_held and job.is_revoked) or job.id in self.model.revoked:
             assert verdict is Verdict.CANCEL, f"{job} is revoked, but got {verdict}"
         elif is_held and job.has_state and is_restricted:
             assert (verdict, queue) == (Verdict.YIELD, None), f"{job} keeps its slot"
@@ -144,26 +144,40 @@ class LongJobSimulation(Simulation):
             save()
 
     def cancel(self) -> None:
-        """Revoke a job, preferably one that has a checkpoint."""
+        """Revoke an id, preferably that of a job with a checkpoint. If records bear the revoke, Redis may forget it."""
         jobs = list(self.model.jobs.values())
-        if jobs := [job for job in jobs if job.saved_state] or jobs:
-            job = self.random.choice(jobs)
-            self.log("revoke", job)
-            self.store.add_revoked([job.name], REVOKE_TTL, 1000)
-            self.model.revoked.add(job.name)
+        if not (jobs := [job for job in jobs if job.saved_state] or jobs):
+            return
+        task_id, keys = self.random.choice(jobs).id, self.store.keys
+        jobs = [job for job in self.model.jobs.values() if job.id == task_id]
+        self.store.loses_next_reply = self.chance(0.2)
+        self.store.revoke([task_id], REVOKE_TTL, 1000)
+        recorded = {get_name(each.message) for each in self.store.find_records([task_id])}
+        if task_id not in self.model.revoked and recorded >= {job.name for job in jobs} and self.chance(0.6):
+            self.store.connection.execute("ZREM", keys.revoked, task_id)
+        else:
+            self.model.revoked.add(task_id)
+        self.log("revoke", jobs, "remembered:", task_id in self.model.revoked)
+        for job in jobs:
+            job.is_revoked = job.state is not State.FAILED
 
     # Yields
+
+    def yield_job(self, worker: Worker, slot: int) -> None:
+        delivery = worker.deliveries[slot]
+        job = self._settle(worker, slot, self._prepare_yield(delivery))
+        self._requeue_yielded(job, is_ordered=bool(delivery.reservation.sequence_id))
 
     def _prepare_yield(self, delivery: Delivery) -> partial[bool]:
         """Return the call with which a job yields. It takes the delivery tag."""
         job, number = delivery.job, next(self.numbers)
-        # The time of the yield makes this another message, which no crash has counted against.
+        # A job that yields has made progress, so earlier crashes no longer count against it.
         job.saved_state, job.has_yielded, job.crashes = str(number), True, 0
         job.has_state = True
         latest = Checkpoint(job.saved_state, run_time=1)
         due_at = {DUE_AT_PROPERTY: number}
-        message = with_checkpoint(delivery.reservation.message or b"", latest, **due_at)
-        return partial(self.store.yield_job, message=message)
+        envelope = json.loads(delivery.reservation.message or b"")
+        return partial(self.store.yield_job, properties=encode_properties(envelope, latest, **due_at))
 
     def _requeue_yielded(self, job: Job, *, is_ordered: bool) -> None:
         """Make a job the first of its tenant. It holds up its sequence, and keeps its permits."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Literal, NamedTuple
 
-from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit, UniqueTrailer
+from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit, UniqueClaim
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
 
@@ -31,7 +31,9 @@ class State(Enum):
     SCHEDULED = auto()
     RESERVED = auto()
     ACKED_EARLY = auto()
-    DEAD = auto()
+    FAILED = auto()
+    #: The caller that was to return the job to Kombu's list has died.
+    OUTBOX = auto()
 
 
 class Position(NamedTuple):
@@ -60,12 +62,17 @@ class Job:
     acks_late: bool = True
     eta: int = 0
     is_retry: bool = False
+    #: The task id, by default the name. Several jobs may have the same.
+    id: str = ""
     #: For a retry, the id of the ordered sequence of the job that has published it.
     retried_in: str | None = None
     #: Whether the job has expired or is revoked.
     is_discarded: bool = False
-    #: The trailer of a unique or debounced job.
-    trailer: UniqueTrailer | None = None
+    #: Whether a revoke applies to the job, and whether one has made its message expire in Kombu's list.
+    is_revoked: bool = False
+    is_expired: bool = False
+    #: The claim of a unique or debounced job.
+    claim: UniqueClaim | None = None
     #: The header with the tenant's limit, and the time of publication.
     concurrency: int | str | None = None
     sent_at: int = 0
@@ -101,6 +108,9 @@ class Job:
     #: Whether its reservation says that it would resume, and the task limits that it keeps if it is requeued now.
     has_state: bool = False
     permits: set[LimitId] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self.id = self.id or self.name
 
     def __repr__(self) -> str:
         limit = self.throttled_by and self.throttled_by.name
@@ -163,8 +173,10 @@ class Model:
         self.deferred: set[LimitId] = set()
         self._numbers = itertools.count(1)
         self._holders: dict[str, Job] = {}
-        #: The names of the jobs that are revoked.
+        #: The revoked ids that Redis remembers apart from any record.
         self.revoked: set[str] = set()
+        #: The names of the succeeded jobs that each queue keeps, oldest first.
+        self.succeeded = defaultdict[str, list[str]](list)
         #: The jobs that stay on a wait list during another waiter's head start. The simulation reads these from Redis.
         self.held_back: set[str] = set()
 
@@ -175,7 +187,7 @@ class Model:
         self._holders = {
             key: job
             for key, job in self._holders.items()
-            if job.name in self.jobs and job.state is not State.DEAD
+            if job.name in self.jobs and job.state is not State.FAILED
         }
         return self._holders
 
@@ -213,6 +225,17 @@ class Model:
         job.state, job.tenant, job.throttled_by = State.QUEUED, self.get_tenant(job), None
         job.acquired, job.permits, job.has_state = set(), set(), False
         self.move(job, "backlog")
+
+    def reject(self, job: Job, listed: set[str]) -> None:
+        """Put a job at the back of its subqueue, which is before the jobs that are *listed* in Kombu's list."""
+        self.publish(job)
+        behind = {
+            other.position.number: other
+            for other in map(self.jobs.__getitem__, listed)
+            if other.position and other.position.section == "backlog"
+        }
+        for number in sorted(behind):
+            self.move(behind[number], "backlog")
 
     def requeue_front(self, job: Job) -> None:
         self.suspend(job)

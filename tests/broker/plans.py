@@ -52,13 +52,14 @@ class Plans:
     def check(self, snapshot: Snapshot) -> None:
         times = self.read(snapshot)
         for name, key in snapshot.messages:
-            job = self.model.jobs[name]
+            job = self.model.jobs.get(name)
             if (
-                self.store.keys.parse_jobs(key)
+                job
+                and self.store.keys.parse_jobs(key)
                 and job.tenant
                 and job.concurrency
                 and job.is_new
-                and not (job.is_migrated or job.trailer)
+                and not (job.is_migrated or job.claim)
             ) and self.model.options[job.queue].concurrency_header:
                 assert job.tenant in times, f"the plan of {job} is missing"
                 assert times[job.tenant] >= job.sent_at, f"{job} is newer than its plan"

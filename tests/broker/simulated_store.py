@@ -4,29 +4,99 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from typing import NamedTuple
 
 from celery_strategies.broker.connection import Argument, ConnectionLost, RedisConnection, Reply
+from celery_strategies.broker.constants import ID_SEPARATOR
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.scripts import Script
 from celery_strategies.testing.clock import extend_short_expiries
 
 # One script, because a round trip for each key after each step would take most of the test's time.
-SNAPSHOT_SCRIPT = """
+SNAPSHOT_SCRIPT = r"""
 local messages, running, rules, markers, holders, loads, headers = {}, {}, {}, {}, {}, {}, {}
-local function add(key, message) table.insert(messages, {message:match('"id": "(.-)"'), key}) end
+local root, problems, expired = ARGV[2], {}, {}
+local function expect(condition, ...)
+  if not condition then table.insert(problems, table.concat({...}, ' ')) end
+end
+local function add(key, message)
+  local name = message:match('"argsrepr": ?"(.-)"')
+  table.insert(messages, {name, key})
+  expired[#expired + 1] = message:find('"expires"', 1, true) and name or nil
+end
+local function read_set(key) return redis.call('ZRANGE', key, 0, -1) end
+-- `expected` has the members that the records call for in the other sorted sets.
+local records, references, expected, sizes = {}, {}, {}, {}
+for _, ref in ipairs(redis.call('HKEYS', root .. 'records')) do
+  local job = cjson.decode(redis.call('HGET', root .. 'records', ref))
+  local queue = root .. '{' .. job.queue .. '}:'
+  records[ref], references[ref] = job, 0
+  expect(redis.call('HEXISTS', root .. 'messages', ref) == 1, ref, 'has no message')
+  expected[root .. 'repeats ' .. ref] = ref:find('%z')
+  if job.member then
+    local tenant = job.unsorted and ARGV[3] or (job.subqueue or ''):match('^[^' .. ARGV[3] .. ']*')
+    expected[queue .. 'by_tenant ' .. tenant .. '\0' .. job.state .. '\0' .. job.member] = true
+  end
+  if job.kind and job.kind ~= 'succeeded' then expected[queue .. job.kind .. ' ' .. job.member] = true end
+  if job.kind then
+    sizes[queue .. 'state ' .. job.kind] = (sizes[queue .. 'state ' .. job.kind] or 0) + job.size
+  end
+end
+expect(redis.call('HLEN', root .. 'messages') == redis.call('HLEN', root .. 'records'), 'a message has no record')
+local function refer(key, ref, state, place)
+  local job = records[ref]
+  expect(job, ref, 'in', key, 'has no record')
+  if job then
+    references[ref] = references[ref] + 1
+    expect(job.state == state, ref, 'is', job.state, 'but in', key)
+    add(place or key, redis.call('HGET', root .. 'messages', ref) or '')
+  end
+  return job or {}
+end
+local indexed = {}
 for _, key in ipairs(redis.call('KEYS', '*')) do
   assert(key:sub(1, #ARGV[1]) == ARGV[1], key .. ' lacks the prefix')
-  local kind = redis.call('TYPE', key).ok
-  if kind == 'list' and key:sub(-14) ~= ':usage_reports' or key:sub(-10) == ':scheduled' then
-    for _, message in ipairs(redis.call(kind == 'list' and 'LRANGE' or 'ZRANGE', key, 0, -1)) do add(key, message) end
-  elseif kind == 'stream' then
-    for _, entry in ipairs(redis.call('XRANGE', key, '-', '+')) do add(key, table.concat(entry[2])) end
-  elseif key:sub(-7) == 'unacked' then
-    for _, tag in ipairs(redis.call('HKEYS', key)) do
-      add(redis.call('ZSCORE', key .. '_index', tag) and key .. '_index' or key, redis.call('HGET', key, tag))
+  local name = key:sub(#root + 1)
+  local queue, part = name:match('^{(.-)}:(.*)$')
+  if key:sub(1, #root) ~= root then
+    for _, message in ipairs(redis.call('LRANGE', key, 0, -1)) do add(key, message) end
+  elseif name == 'outbox' then
+    for _, ref in ipairs(redis.call('LRANGE', key, 0, -1)) do refer(key, ref, 'outbox') end
+  elseif part == 'scheduled' or part == 'failed' or part == 'succeeded' then
+    for _, member in ipairs(read_set(key)) do
+      local job = refer(key, member:match(' (.*)$'), part)
+      expect(job.member == member and job.queue == queue, member, 'in', key, 'differs from its record')
+    end
+  elseif part and part:find('^jobs:') then
+    for _, ref in ipairs(read_set(key)) do
+      local job = refer(key, ref, 'queued')
+      expect(name == ('{%s}:jobs:%s:%s'):format(job.queue or '', job.priority or '', job.subqueue or ''),
+        ref, 'in', key, 'differs from its record')
+    end
+    local priority, tenant, limit = part:match('^jobs:(%d):(.-)(' .. ARGV[3] .. '.*)$')
+    if limit then
+      expected[root .. '{' .. queue .. '}:by_tenant ' .. tenant .. '\0throttled\0' .. priority .. tenant .. limit] = true
+    end
+  elseif name:find('^worker:') then
+    for _, field in ipairs(redis.call('HKEYS', key)) do
+      if field:find('^%d+$') then
+        local held = cjson.decode(redis.call('HGET', key, field))
+        local place = redis.call('HEXISTS', key, held.tag) == 1 and 'reserved' or 'acked'
+        expect(refer(key, held.job, 'running', place).tag == held.tag, held.tag, 'differs from its record')
+      elseif field:find(':%d+:%d+$') then
+        local held = redis.call('HGET', key, field:match(':(%d+):%d+$'))
+        expect(held and cjson.decode(held).tag == field, field, 'has no reservation')
+      end
+    end
+  elseif name == 'repeats' or part == 'by_tenant' or part == 'evictable' or part == 'protected' then
+    for _, member in ipairs(read_set(key)) do indexed[key .. ' ' .. member] = true end
+  elseif part == 'unreported' then
+    for _, ref in ipairs(read_set(key)) do expect((records[ref] or {}).failure, ref, 'in', key, 'has not failed') end
+  elseif part == 'state' then
+    for _, kind in ipairs({'succeeded', 'evictable', 'protected'}) do
+      expect(tonumber(redis.call('HGET', key, kind .. '_bytes')) == sizes[key .. ' ' .. kind], 'wrong size of', kind)
     end
   elseif key:sub(-8) == ':running' then
     for _, member in ipairs(redis.call('ZRANGE', key, 0, -1)) do
@@ -50,20 +120,25 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
       headers[tenant] = redis.call('HGET', key, tenant)
     end
   elseif key:find(':unique:', 1, true) then
-    holders[key:match('%x+$')] = redis.call('HGET', key, 'id')
+    local id, token, ref = unpack(redis.call('HMGET', key, 'id', 'token', 'ref'))
+    holders[key:match('%x+$')] = id
+    expect(not ref or ((records[ref] or {}).unique or ''):match(' (%x+) ') == token, key, 'names another record')
   elseif key:find(':limit:', 1, true) then
     local concurrency, interval, workers = unpack(redis.call('HMGET', key, 'concurrency', 'interval_ms', 'workers'))
     rules[key] = (concurrency or interval) and (tonumber(workers) or 1) or nil
   end
 end
-return cjson.encode({messages, running, rules, markers, holders, loads, headers})
+for ref, count in pairs(references) do expect(count == 1, ref, 'has', count, 'references') end
+for member in pairs(expected) do expect(indexed[member], member, 'is missing') end
+for member in pairs(indexed) do expect(expected[member], member, 'is left over') end
+return cjson.encode({problems, messages, running, rules, markers, holders, loads, headers, expired})
 """
 
 
 class Snapshot(NamedTuple):
     """The contents of Redis between two script calls."""
 
-    #: Pairs of job name and key. A reserved job has the key ``unacked_index``, or ``unacked`` once it is acked.
+    #: Pairs of job name and key. A reserved job has ``reserved`` in place of a key, or ``acked`` once it is acked.
     messages: list[tuple[str, str]]
     #: By limit id.
     running: dict[str, int]
@@ -77,6 +152,8 @@ class Snapshot(NamedTuple):
     loads: list[tuple[str, int, str, int | str]]
     #: JSON by tenant.
     plans: dict[str, str]
+    #: The jobs whose message has expired, because they were revoked when they returned to Kombu's list.
+    expired: list[str]
 
 
 @cache
@@ -98,6 +175,8 @@ class SimulatedStore(OperatorStore):
         self.loses_next_reply = False
         #: After this many scripts, all others fail, as for a process that is killed.
         self.calls_until_kill = math.inf
+        #: Called before each emptying of the outbox. It returns False if the caller dies at that point.
+        self.before_return: Callable[[], bool] = lambda: True
 
     def time(self) -> float:
         """Replace ``time.time()``, with a resolution of one millisecond."""
@@ -113,6 +192,13 @@ class SimulatedStore(OperatorStore):
         self.now_us += 1
         return super().run_script(name, *arguments, self.now_us, keys=keys)
 
+    def return_jobs(self) -> None:
+        if self.before_return():
+            super().return_jobs()
+
     def take_snapshot(self) -> Snapshot:
-        reply = self.connection.execute("EVAL", SNAPSHOT_SCRIPT, 0, self.keys.prefix)
-        return Snapshot(*json.loads(reply))
+        """Read Redis, and check that records, references and indexes agree."""
+        arguments = (self.keys.prefix, self.keys.root, ID_SEPARATOR)
+        problems, *fields = json.loads(self.connection.execute("EVAL", SNAPSHOT_SCRIPT, 0, *arguments))
+        assert not problems, f"the records are inconsistent: {problems}"
+        return Snapshot(*fields)

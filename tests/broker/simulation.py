@@ -13,7 +13,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from celery_strategies.broker.constants import KEEP_PLACE_MS, SEQUENCE_HEADER
+from celery_strategies.broker.constants import KEEP_PLACE_MS, SEQUENCE_HEADER, UNIQUE_FIELD
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     DeliveryTag,
@@ -22,16 +22,18 @@ from celery_strategies.broker.models import (
     Placement,
     QueueOptions,
     QueueSpec,
+    RecordState,
     RequeueReason,
     Reservation,
-    UniqueTrailer,
+    UniqueClaim,
     WorkerInfo,
+    encode_properties,
 )
 from celery_strategies.broker.operations.backlog import count_backlog
 from celery_strategies.broker.publish import UniqueCall
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
-from tests.broker.fleet import build_message, get_name
+from tests.broker.fleet import build_message
 from tests.broker.model import Job, Model, State, scale_rule
 from tests.broker.plans import Plans
 from tests.broker.simulated_store import SimulatedStore, Snapshot
@@ -44,6 +46,7 @@ MAX_CRASHES_AT_FRONT = 5
 DEBOUNCE_MS, MAX_DEBOUNCE_MS = 300, 1200
 KEY_NAMES = (KombuNames(), KombuNames("app:", sep=":"))
 PRIORITIES = (0, 3, 9)
+SUCCESS = b"1 succeeded:0:task"
 
 
 @dataclass
@@ -83,6 +86,11 @@ class Worker:
     last_job_at: int = 0
 
 
+def get_name(message: bytes | None) -> str:
+    """Return the name of a job. It is in a header that even a succeeded job keeps, since task ids repeat."""
+    return str(json.loads(message or b"")["headers"]["argsrepr"])
+
+
 def _get_subqueue(job: Job) -> tuple[object, ...]:
     return job.queue, job.priority, job.tenant, job.throttled_by
 
@@ -104,6 +112,7 @@ class Simulation:
         self.plans = Plans(self.model, store)
         self.queues = [QueueSpec(name, PRIORITIES) for name in options]
         self.max_deliveries = random.choice([0, 1, 2, 3])
+        self.keep_succeeded = random.choice([0, 0, 1, 4])
         self.numbers = itertools.count(1)
         self.history: list[str] = []
         #: Calls that must change nothing if they arrive again.
@@ -123,6 +132,9 @@ class Simulation:
         #: The queues that have ignored the weights in messages at some time.
         self._unweighted: set[str] = set()
         self._has_throttled = False
+        #: Whether callers die before they have emptied the outbox.
+        self.caller_dies = False
+        store.before_return = self._before_return
         self.send_heartbeats()
 
     def log(self, *words: object) -> None:
@@ -135,55 +147,55 @@ class Simulation:
 
     def publish(self, job: Job) -> None:
         job.saved_state, job.has_yielded = "", False
-        message = json.loads(build_message(job.name, job.tenant_header, job.weight))
+        job.is_revoked, job.is_expired = job.id in self.model.revoked, False
+        message = json.loads(build_message(job.id, job.tenant_header, job.weight))
+        message["headers"]["argsrepr"] = job.name
         message["headers"].update({"retries": int(job.is_retry), SEQUENCE_HEADER: job.retried_in})
         if job.eta:
             eta = datetime.fromtimestamp(job.eta / 1000, timezone.utc)
             message["headers"]["eta"] = eta.isoformat()
         self.plans.add_headers(job, message["headers"])
         self.log(
-            "publish", job, job.concurrency, job.trailer, *(limit.name for limit in job.limits)
+            "publish", job, job.id, job.concurrency, job.claim, *(limit.name for limit in job.limits)
         )
         self.seen_weights[job.queue, job.tenant_header].add(job.weight or 1)
-        if job.trailer:
-            self._publish_unique(job, job.trailer, message)
+        if job.claim:
+            self._publish_unique(job, job.claim, message)
             return
         key = self.store.keys.kombu_list(job.queue, job.priority)
         self.store.connection.execute("LPUSH", key, json.dumps(message))
         self.model.publish(job)
 
-    def _publish_unique(self, job: Job, trailer: UniqueTrailer, message: dict[str, Any]) -> None:
+    def _publish_unique(self, job: Job, claim: UniqueClaim, message: dict[str, Any]) -> None:
         """Call a unique or debounced task, and check which job stands for the call."""
         model, number = self.model, next(self.numbers)
-        holder = model.get_holders().get(trailer.key)
-        is_debounced = trailer.mode == "debounce" and not job.is_retry
-        message["headers"].update(call=number, id="placeholder" if is_debounced else job.name)
-        # A Celery retry has the id of its job. The model tells the two apart by their names.
+        holder = model.get_holders().get(claim.key)
+        is_debounced = claim.mode == "debounce" and not job.is_retry
+        is_duplicate = holder and not job.is_retry and not holder.is_revoked
+        message["headers"].update(call=number, argsrepr=(holder if holder and is_duplicate else job).name)
+        message[UNIQUE_FIELD] = claim._replace(token=f"{number:x}").encode()
         call = UniqueCall(
-            json.dumps(message), trailer.key, f"{number:x}", trailer.mode, "retry" if job.is_retry else "call",
-            job.name if is_debounced else job.name.rstrip("r"), "task", job.queue, job.priority, model.now,
+            json.dumps(message), claim.key, f"{number:x}", claim.mode, "retry" if job.is_retry else "call",
+            job.id, "task", job.queue, job.priority, model.now,
             delay_ms=DEBOUNCE_MS * is_debounced, max_wait_ms=MAX_DEBOUNCE_MS,
-            id_placeholder="placeholder" if is_debounced else None,
         )  # fmt: skip
         self.store.loses_next_reply = not job.is_retry and self.random.random() < 0.2
         job_id = self.store.run_script("publish_unique", *call.get_arguments())[0].decode()
-        if holder and not job.is_retry and holder.name.rstrip("r") not in model.revoked:
-            assert job_id.rstrip("r") == holder.name.rstrip("r"), (
-                f"{job} is a duplicate of {holder}"
-            )
+        if holder and is_duplicate:
+            assert job_id == holder.id, f"{job} is a duplicate of {holder}"
             job = holder
         else:
-            assert job_id == call.id, f"{job} was dropped for {job_id}"
+            assert job_id == job.id, f"{job} was dropped for {job_id}"
             model.publish(job)
-            if not job.is_retry or (
-                trailer.mode == "end" and holder and holder.name.rstrip("r") == call.id
-            ):
-                model.get_holders()[trailer.key] = job
+            if not job.is_retry or (claim.mode == "end" and holder and holder.id == job.id):
+                model.get_holders()[claim.key] = job
             if is_debounced:
                 job.deadline = model.now + MAX_DEBOUNCE_MS
-                model.schedule(job, model.now + DEBOUNCE_MS)
+                job.state = State.SCHEDULED
         if is_debounced:
             job.last_call, job.debounced_until = number, min(model.now + DEBOUNCE_MS, job.deadline)
+            if job.state is State.SCHEDULED:
+                model.schedule(job, int(job.debounced_until))
 
     # Slots
 
@@ -193,6 +205,7 @@ class Simulation:
         if previous := worker.deliveries.pop(slot, None):
             model.release(model.jobs.pop(previous.job.name), started=True)
             ack = previous.reservation.tag
+            self._succeed(previous.job)
         timers, delays = self._read_timers(), list[float]()
         plans = model.plans
         woken_for = self.queues[slot % len(self.queues)].name
@@ -203,6 +216,7 @@ class Simulation:
                 *arguments,
                 priority_across_queues=worker.priority_across_queues,
                 ack=ack,
+                stats_entry=SUCCESS,
                 call_number=next(self.numbers),
                 woken_for=woken_for,
                 on_timer=delays.append,
@@ -245,6 +259,7 @@ class Simulation:
         self._check_share(job, candidates)
         assert model.now >= worker.last_job_at + backoff_ms, "a standby did not back off"
         assert reservation.throttled_by == job.throttled_by
+        self._check_message(job, reservation)
         assert bool(reservation.sequence_id) == model.is_ordered(job)
         model.reserve(job, worker.id, reservation.fencing_token)
         if worker.strategy == "least_busy":
@@ -255,6 +270,27 @@ class Simulation:
         worker.last_job_at = model.now
         self._passed_on |= {job.queue, woken_for}
         return job
+
+    def _check_message(self, job: Job, reservation: Reservation) -> None:
+        """Check that a fetched job has its id, and that it is revoked exactly if it should be."""
+        headers = json.loads(reservation.message or b"")["headers"]
+        assert headers["id"] == job.id, f"{job} has the id {headers['id']}"
+        if "expires" in headers:
+            self._expire(job)
+        assert reservation.is_revoked == job.is_revoked, f"{job} has {job.is_revoked=}"
+
+    def _expire(self, job: Job) -> None:
+        """Note that a job's message has replaced its revoked record."""
+        if not job.is_expired:
+            assert job.is_revoked, f"{job} has expired without a revoke"
+            job.is_expired, job.is_revoked = True, job.id in self.model.revoked
+            job.saved_state, job.has_yielded = "", False
+            self.model.free_key(job)
+
+    def _succeed(self, job: Job) -> None:
+        if self.keep_succeeded:
+            kept = self.model.succeeded[job.queue]
+            kept[:] = [*kept, job.name][-self.keep_succeeded :]
 
     def read_head_starts(self, fetched: Job | None = None) -> None:
         """Note the jobs that may have had to let another waiter go first, and check that such a wait is short."""
@@ -359,7 +395,7 @@ class Simulation:
         job = delivery.job
         if not self._admit_suspect(worker, delivery):
             self.schedule(worker, slot, now + SUSPECT_DELAY_MS, keep_position=True)
-        elif job.is_discarded:
+        elif job.is_discarded or job.is_expired:
             self.ack(worker, slot)
         elif job.eta > now:
             is_own_retry = job.is_retry and job.retried_in == delivery.reservation.sequence_id
@@ -377,11 +413,11 @@ class Simulation:
         """Check that a debounced job starts only after its wait, and with its last call. Free the key of any job."""
         model, delivery = self.model, worker.deliveries[slot]
         job, message = delivery.job, json.loads(delivery.reservation.message or b"")
-        if not job.trailer or job.trailer.mode == "end":
+        if not job.claim or job.claim.mode == "end":
             return True
-        is_debounced = job.trailer.mode == "debounce" and job in model.get_holders().values()
+        is_debounced = job.claim.mode == "debounce" and job in model.get_holders().values()
         if is_debounced and self.random.random() < 0.2:
-            self.publish(replace(job, name=f"j{next(self.numbers)}"))
+            self.publish(replace(job, name=f"j{next(self.numbers)}", id=""))
         is_early = is_debounced and job.debounced_until > model.now
         is_outdated = is_debounced and message["headers"]["call"] != job.last_call
         self.store.loses_next_reply = self.random.random() < 0.1
@@ -401,15 +437,18 @@ class Simulation:
     def back_off(self, worker: Worker, slot: int, delay_ms: int) -> None:
         """Suspend the first limit of a running job."""
         delivery = worker.deliveries[slot]
-        limit, message = LimitId.for_task(delivery.job.limits[0].name), delivery.reservation.message
-        call = partial(self.store.back_off, message=message, delay=delay_ms / 1000, target=[limit])
+        limit = LimitId.for_task(delivery.job.limits[0].name)
+        properties = encode_properties(json.loads(delivery.reservation.message or b""), None)
+        call = partial(
+            self.store.back_off, properties=properties, delay=delay_ms / 1000, target=[limit]
+        )
         job, state = self._settle(worker, slot, call), self.model.limits[limit]
         state.backoff_until = max(
             state.backoff_until, self.model.now + delay_ms + 1
         )  # The script rounds up.
         job.throttled_by = limit
-        if job.trailer and job.trailer.mode == "start" and not job.saved_state:
-            self.model.get_holders().setdefault(job.trailer.key, job)
+        if job.claim and job.claim.mode == "start" and not job.saved_state:
+            self.model.get_holders().setdefault(job.claim.key, job)
         self.model.requeue_front(job)
 
     def _admit_suspect(self, worker: Worker, delivery: Delivery) -> bool:
@@ -483,9 +522,12 @@ class Simulation:
         self.model.release(delivery.job, started=delivery.started_at is not None)
         return delivery.job
 
-    def ack(self, worker: Worker, slot: int) -> None:
-        call = partial(self.store.ack, started=worker.deliveries[slot].started_at is not None)
-        del self.model.jobs[self._settle(worker, slot, call).name]
+    def ack(self, worker: Worker, slot: int, *, has_succeeded: bool = False) -> None:
+        started = worker.deliveries[slot].started_at is not None
+        call = partial(self.store.ack, started=started, stats_entry=SUCCESS * has_succeeded)
+        job = self.model.jobs.pop(self._settle(worker, slot, call).name)
+        if has_succeeded:
+            self._succeed(job)
 
     def schedule(self, worker: Worker, slot: int, due_at: int, *, keep_position: bool) -> None:
         is_ordered = bool(worker.deliveries[slot].reservation.sequence_id)
@@ -507,13 +549,13 @@ class Simulation:
         """Note the jobs that the script has scheduled along with one, and check that a slot would have done so."""
         key = self.store.keys.scheduled(first.queue)
         for name, location in self.store.take_snapshot().messages:
-            job = self.model.jobs[name]
-            if location == key and job.state is State.QUEUED:
+            job = self.model.jobs.get(name)
+            if job and location == key and job.state is State.QUEUED:
                 assert (job.priority, job.tenant) == (first.priority, first.tenant) or (
                     job.is_migrated or first.is_migrated
                 ), f"{job} was not behind {first}"
                 assert job.eta > self.model.now, f"{job} is due"
-                assert (job.trailer, job.retried_in) == (None, None), f"{job} needs a slot"
+                assert (job.claim, job.retried_in) == (None, None), f"{job} needs a slot"
                 self.log("schedule along", job)
                 self.model.schedule(job, job.eta)
 
@@ -536,8 +578,8 @@ class Simulation:
         self._fail(self._settle(worker, slot, call))
 
     def _fail(self, job: Job) -> None:
-        job.state, self.unreported[job.name] = State.DEAD, 0
-        job.permits = set()
+        job.state, self.unreported[job.name] = State.FAILED, 0
+        job.permits, job.is_revoked = set(), False
         self.model.free_key(job)
         self.model.stop_sequence(job)
         self.usage.add_failure(job.queue, job.tenant)
@@ -551,24 +593,48 @@ class Simulation:
         if job.state is State.ACKED_EARLY or (crashed and 0 < self.max_deliveries <= job.crashes):
             self._fail(job)
         elif not is_ordered and (reason is RequeueReason.REJECTED or keeps_crashing):
-            self.model.publish(job)
+            listed = self._get_listed(job.queue, self.store.take_snapshot())
+            self.model.reject(job, set() if job.name in listed else listed)
         else:
             self.model.requeue_front(job)
 
+    def _before_return(self) -> bool:
+        """Note that the outbox is about to be emptied, unless the caller dies."""
+        if not self.caller_dies and self.store.connection.execute("EXISTS", self.store.keys.outbox):
+            self.store.take_snapshot()
+            for job in self.model.select(State.OUTBOX):
+                self.model.publish(job)
+                job.position = None
+        return not self.caller_dies
+
+    def follow_outbox(self) -> None:
+        """Note the jobs that a caller has left in the outbox. None may be one whose sequence could go on meanwhile."""
+        for name, key in self.store.take_snapshot().messages:
+            if key == self.store.keys.outbox and (job := self.model.jobs[name]).state is State.QUEUED:
+                self.log("left in the outbox", job)
+                assert job.is_migrated or not self.model.is_ordered(job), f"{job} can be overtaken"
+                job.state = State.OUTBOX
+        if self.model.select(State.OUTBOX):
+            assert self.store.find_pending_work([], []).has_timers, "no sidecar would notice"
+
     # Sidecars
+
+    def describe(self, worker: Worker) -> WorkerInfo:
+        return WorkerInfo(
+            worker.id,
+            queues=tuple(self.model.options),
+            consumer_priority=-worker.is_standby,
+            slots=worker.slots,
+            lost_job_grace=LOST_JOB_GRACE_MS / 1000,
+            keep_succeeded=self.keep_succeeded,
+        )
 
     def send_heartbeats(self) -> None:
         options = self.model.options
         self._unweighted |= {queue for queue in options if not options[queue].weight_header}
         self.model.slots = sum(worker.slots for worker in self.workers if not worker.is_standby)
         for worker in self.workers:
-            info = WorkerInfo(
-                worker.id,
-                queues=tuple(options),
-                consumer_priority=-worker.is_standby,
-                slots=worker.slots,
-                lost_job_grace=LOST_JOB_GRACE_MS / 1000,
-            )
+            info = self.describe(worker)
             renew = self.random.random() < 0.3
             self.store.loses_next_reply = self.random.random() < 0.2
             reply = self.store.heartbeat(
@@ -597,6 +663,7 @@ class Simulation:
         self.advance_clock(duration_ms)
         self.send_heartbeats()
         delay_ms = self.store.promote_scheduled(self.model.options)
+        assert not self.model.select(State.OUTBOX), "the sidecar has left jobs in the outbox"
         self.model.promote_scheduled()
         for job in self.model.select(State.SCHEDULED):
             assert delay_ms is not None, f"{job} will not be promoted"
@@ -659,7 +726,7 @@ class Simulation:
                 self.model.requeue_front(job)
                 delivery.was_taken_over = lease_expires
         states = Counter(delivery.job.state for delivery in deliveries)
-        assert recovered == (states[State.QUEUED], states[State.DEAD]), "wrong recovery of jobs"
+        assert recovered == (states[State.QUEUED], states[State.FAILED]), "wrong recovery of jobs"
         for lock in self.model.locks.values():
             lock.owner = None if lock.owner == worker.id else lock.owner
         if detached:
@@ -682,7 +749,8 @@ class Simulation:
         assert not self.store.unregister(worker.id, only_if_stale=True), "the grace was cut short"
         late = [each for each in detached if self.random.random() < 0.5]
         for delivery in late:
-            assert self.send(partial(self.store.ack, delivery.reservation.tag))
+            assert self.send(partial(self.store.ack, delivery.reservation.tag, stats_entry=SUCCESS))
+            self._succeed(delivery.job)
             del self.model.jobs[delivery.job.name]
         self.advance_clock(1)
         recovered = self.store.unregister(worker.id, only_if_stale=True)
@@ -696,20 +764,20 @@ class Simulation:
     def check(self) -> None:
         """Check that each message is in exactly one place, the right one, and that counts and wakeups are right."""
         snapshot, jobs = self.store.take_snapshot(), self.model.jobs
+        snapshot = self._check_succeeded(snapshot)
         found, expected = Counter(name for name, _ in snapshot.messages), Counter(jobs.keys())
         assert found == expected, f"lost {list(expected - found)}, surplus {list(found - expected)}"
         for name, key in snapshot.messages:
             self._check_location(jobs[name], key)
+        self.follow_kombu_lists(snapshot)
         running = Counter(
             (limit._replace(queue=None) if limit.scope == "overall" else limit).encode()
             for job in jobs.values()
             for limit in job.acquired
         )
         assert snapshot.running == dict(running), f"running {snapshot.running}, not {running}"
-        holders = {key: job.name.rstrip("r") for key, job in self.model.get_holders().items()}
-        assert {key: name.rstrip("r") for key, name in snapshot.holders.items()} == holders, (
-            f"the keys are held by {snapshot.holders}, not {holders}"
-        )
+        holders = {key: job.id for key, job in self.model.get_holders().items()}
+        assert snapshot.holders == holders, f"the keys are held by {snapshot.holders}, not {holders}"
         self._read_default_rules(snapshot)
         self.read_head_starts()
         self.plans.check(snapshot)
@@ -717,6 +785,25 @@ class Simulation:
         self._check_wakeups(snapshot)
         self._check_loads(snapshot)
         self._check_backlog(snapshot)
+
+    def _check_succeeded(self, snapshot: Snapshot) -> Snapshot:
+        """Check that each queue keeps its newest succeeded jobs, and return the snapshot without them."""
+        messages = snapshot.messages
+        for queue in self.model.options:
+            key = self.store.keys.job_set(queue, RecordState.SUCCEEDED)
+            kept, expected = [name for name, at in messages if at == key], self.model.succeeded[queue]
+            assert kept == expected, f"{queue} keeps {kept}, not {expected}"
+            messages = [each for each in messages if each[1] != key]
+        return snapshot._replace(messages=messages)
+
+    def follow_kombu_lists(self, snapshot: Snapshot) -> None:
+        """Note what a return to Kombu's list does to a job that is revoked or debounced."""
+        for name in snapshot.expired:
+            self._expire(self.model.jobs[name])
+        for job in self.model.get_holders().values():
+            is_debounced = job.claim and job.claim.mode == "debounce"
+            if is_debounced and job.name in self._get_listed(job.queue, snapshot):
+                self.model.free_key(job)
 
     def _check_backlog(self, snapshot: Snapshot) -> None:
         """Check the counts of one queue, and of one of its tenants. Both take turns, to keep the test fast."""
@@ -766,9 +853,10 @@ class Simulation:
         if job.state is not State.QUEUED:
             expected = {
                 State.SCHEDULED: keys.scheduled(job.queue),
-                State.RESERVED: keys.unacked_index,
-                State.ACKED_EARLY: keys.unacked,
-                State.DEAD: keys.dead(job.queue),
+                State.RESERVED: "reserved",
+                State.ACKED_EARLY: "acked",
+                State.FAILED: keys.failed(job.queue),
+                State.OUTBOX: keys.outbox,
             }
             assert key == expected[job.state], f"{job} is in {key!r}, but {job.state}"
             return

@@ -14,32 +14,27 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import groupby
 from random import Random
 from typing import TypeVar
 
 import pytest
 
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
+from celery_strategies.broker.constants import CRASHES_PROPERTY
 from celery_strategies.broker.functions import Functions
 from celery_strategies.broker.models import (
     LimitId,
     QueueOptions,
     QueueSpec,
+    RecordState,
     RequeueReason,
     TaskLimit,
-    UniqueTrailer,
+    UniqueClaim,
 )
 from celery_strategies.broker.models.ids import Target
-from celery_strategies.broker.operations import browse, queries
-from celery_strategies.broker.operations.browse import MessageReader, QueuedMessage
-from celery_strategies.broker.operations.editing import (
-    Edit,
-    Planner,
-    QueueEditor,
-    StoredMessage,
-    remove_message,
-)
+from celery_strategies.broker.operations import editing, queries
+from celery_strategies.broker.operations.browse import MessageReader, StoredJob
+from celery_strategies.broker.operations.editing import Edit, adopt, apply_edits, unadopt
 from celery_strategies.broker.scripts import load_library, load_script
 from celery_strategies.broker.store import base
 from celery_strategies.broker.store import queues as queue_operations
@@ -47,11 +42,11 @@ from celery_strategies.broker.store import reservations as reservation_operation
 from celery_strategies.broker.usage.storage import fold_reports
 from celery_strategies.settings import ALL_TENANTS, LimitRule
 from celery_strategies.strategies import STRATEGIES
-from tests.broker.fleet import FAIR, Fleet, get_name
+from tests.broker.fleet import FAIR, Fleet
 from tests.broker.long_jobs import LongJobSimulation
 from tests.broker.model import Job, State
 from tests.broker.simulated_store import SimulatedStore, use_simulated_clock
-from tests.broker.simulation import PRIORITIES, Simulation, Worker
+from tests.broker.simulation import PRIORITIES, Simulation, Worker, get_name
 from tests.broker.test_groups import GROUPS
 
 T = TypeVar("T")
@@ -76,19 +71,19 @@ SMALL, MEDIUM, LARGE = (
     TaskLimit("costs", LimitRule(None, 100, burst=5), cost=cost) for cost in (0.5, 4, 12)
 )
 TASKS += [(SMALL,), (MEDIUM,), (LARGE, ONE), (RATE, MEDIUM)]
-TRAILERS = [
-    UniqueTrailer(key, "", mode)
+CLAIMS = [
+    UniqueClaim(key, "", mode)
     for key, mode in (("a", "start"), ("b", "end"), ("c", "end"), ("d", "debounce"))
 ]
 
 #: The keys without an expiry, and the fields of a queue's state, that may outlast all jobs and workers.
 PERMANENT_KEYS = (
-    r"layout|epoch|revoked|queues|overrides|(evictable|protected)_bytes"
-    r"|\{\w+\}:(state|marker|dead|evictable|protected)"
+    r"layout|epoch|revoked|queues|overrides|records|messages|repeats|kept_bytes:\w+"
+    r"|\{\w+\}:(state|marker|failed|succeeded|by_tenant|evictable|protected)"
 )
 PERMANENT_FIELDS = (
     r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
-    r"|priorities|(evictable|protected)_bytes"
+    r"|priorities|(succeeded|evictable|protected)_bytes"
 )
 
 #: The simulation replaces the time itself.
@@ -104,9 +99,8 @@ def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
     )
     for module in (queue_operations, reservation_operations):
         monkeypatch.setattr(module, "time", store)
-    monkeypatch.setattr(
-        browse, "SCAN_BATCH_SIZE", 2
-    )  # So that a scan of a few jobs takes several calls.
+    for name in ("EDIT_BATCH_SIZE", "ADOPT_BATCH_SIZE"):  # So that a few jobs take several calls.
+        monkeypatch.setattr(editing, name, 2)
     monkeypatch.setattr(reservation_operations.logger, "disabled", True)
     return store
 
@@ -148,7 +142,7 @@ class RandomRun(LongJobSimulation):
         self.tenants = draw_subset(random, TENANTS, 4)
         self.priorities = draw_subset(random, PRIORITIES, 3)
         self.tasks = draw_subset(random, TASKS, 4)
-        self.trailers = [None, *draw_subset(random, [None, None, *TRAILERS], 4)]
+        self.claims = [None, *draw_subset(random, [None, None, *CLAIMS], 4)]
         self.weights = {each: draw_subset(random, [None, None, 0.5, 3], 2) for each in TENANTS}
         self.concurrencies = (
             draw_subset(random, [None, None, 1, 2, "50%", "default"], 3)
@@ -157,6 +151,7 @@ class RandomRun(LongJobSimulation):
         )
         #: Whether jobs have left in bulk, which leaves the generations of debounced retries to their expiry.
         self.has_purged = False
+        self.repeats_ids = self.chance(0.5)
         self.late_acks = draw_subset(random, [True, True, False], 2)
 
     def draw_actions(self) -> dict[Callable[[], None], float]:
@@ -179,10 +174,12 @@ class RandomRun(LongJobSimulation):
             self.purge_tenant: 2,
             self.delete_or_move: 3,
             self.run_now: 1,
-            self.rollback: 0.5,
+            self.rollback: 1,
             self.reach_checkpoints: 4,
             self.deliver_late_checkpoints: 1,
-            self.cancel: 1,
+            self.cancel: 2,
+            self.die_while_requeuing: 3,
+            self.adopt_or_unadopt: 3,
             self.remove_waiting: 1,
         }
         weights = {action: weight for action, weight in optional.items() if self.chance(0.6)}
@@ -205,7 +202,7 @@ class RandomRun(LongJobSimulation):
     def check_generations(self) -> None:
         """Check that Redis remembers the order of debounced jobs exactly while one of them can still start."""
         jobs = self.model.jobs.values()
-        is_needed = any(job.trailer and job.trailer.mode == "debounce" for job in jobs)
+        is_needed = any(job.claim and job.claim.mode == "debounce" for job in jobs)
         exists = self.store.connection.execute("EXISTS", f"{self.store.keys.root}generations:d")
         assert exists == is_needed or (exists and self.has_purged), f"generations: {exists=}"
 
@@ -220,24 +217,26 @@ class RandomRun(LongJobSimulation):
             job.weight = choice(self.weights[job.tenant_header])
             job.limits, job.acks_late = choice(self.tasks), choice(self.late_acks)
             job.eta = self.model.now + choice(DELAYS_MS) if self.chance(0.15) else 0
-            job.trailer, job.concurrency = choice(self.trailers), choice(self.concurrencies)
-            if job.trailer and job.trailer.mode == "debounce":
-                self.prepare_debounced(job, job.trailer)
+            job.claim, job.concurrency = choice(self.claims), choice(self.concurrencies)
+            if self.repeats_ids and self.model.jobs and not job.claim and self.chance(0.4):
+                job.id = choice(list(self.model.jobs.values())).id
+            if job.claim and job.claim.mode == "debounce":
+                self.prepare_debounced(job, job.claim)
             if not self.would_replace_reserved(job):
                 self.publish(job)
 
-    def prepare_debounced(self, job: Job, trailer: UniqueTrailer) -> None:
+    def prepare_debounced(self, job: Job, claim: UniqueClaim) -> None:
         """Give a call what all calls with its key have in common, and no ETA."""
         job.eta, job.limits = 0, (TaskLimit("debounce[key]", LimitRule(1)),)
-        if holder := self.model.get_holders().get(trailer.key):
+        if holder := self.model.get_holders().get(claim.key):
             job.tenant_header = holder.tenant_header
 
     def would_replace_reserved(self, job: Job) -> bool:
         """Return whether a slot holds the debounced job of a call. Only ``start`` covers that case."""
         holder = (
-            job.trailer
-            and job.trailer.mode == "debounce"
-            and self.model.get_holders().get(job.trailer.key)
+            job.claim
+            and job.claim.mode == "debounce"
+            and self.model.get_holders().get(job.claim.key)
         )
         return bool(holder and holder.state is State.RESERVED)
 
@@ -253,7 +252,7 @@ class RandomRun(LongJobSimulation):
         elif not delivery.started_at and self.chance(0.08):
             self.requeue(worker, slot, RequeueReason.NOT_STARTED)
         elif not delivery.started_at:
-            delivery.job.is_discarded = self.chance(0.08) or delivery.job.name in self.model.revoked
+            delivery.job.is_discarded = self.chance(0.08) or delivery.job.is_revoked
             self.start(worker, slot)
         elif delivery.job.limits and self.chance(0.2):
             self.back_off(worker, slot, choice(DELAYS_MS))
@@ -263,7 +262,27 @@ class RandomRun(LongJobSimulation):
             reasons = [RequeueReason.CRASHED, RequeueReason.REJECTED, RequeueReason.INTERRUPTED]
             self.requeue(worker, slot, choice(reasons))
         else:
-            self.ack(worker, slot)
+            self.ack(worker, slot, has_succeeded=self.chance(0.7))
+
+    def die_while_requeuing(self) -> None:
+        """Let a running job be put back by a caller that dies before it has emptied the outbox."""
+        worker = self.random.choice(self.workers)
+        slots = [slot for slot, each in worker.deliveries.items() if each.started_at]
+        self.caller_dies = True
+        for slot in slots[: self.random.randint(1, 2)]:
+            self.put_back(worker, slot)
+            self.follow_outbox()
+        self.caller_dies = False
+
+    def put_back(self, worker: Worker, slot: int) -> None:
+        """End a running job in one of the ways after which it waits again."""
+        if self.chance(0.3):
+            self.yield_job(worker, slot)
+        elif worker.deliveries[slot].job.limits and self.chance(0.3):
+            self.back_off(worker, slot, self.random.choice(DELAYS_MS))
+        else:
+            reasons = [RequeueReason.CRASHED, RequeueReason.REJECTED, RequeueReason.INTERRUPTED]
+            self.requeue(worker, slot, self.random.choice(reasons))
 
     def fill_slots(self) -> None:
         """Give a job to each idle slot of a worker. This throttles the jobs that cannot start."""
@@ -401,13 +420,13 @@ class RandomRun(LongJobSimulation):
 
     def retry_failed_job(self) -> None:
         queue = self.draw_queue()
-        for failed_job in next(MessageReader(self.store).iter_failed(queue), [])[:1]:
-            job, counts = self.model.jobs[get_name(failed_job.raw)], list[int]()
+        for stored in self.read_set(queue, RecordState.FAILED)[-1:]:
+            job, envelope = self.model.jobs[get_name(stored.raw)], json.loads(stored.raw)
             self.log("retry failed job", job)
-            for _ in range(2):
-                edit = Edit(failed_job, failed_job.raw, queue, failed_job.priority)
-                QueueEditor(self.store, queue, counts.append).apply([edit])
-            assert counts == [1, 0]
+            envelope["properties"].pop(CRASHES_PROPERTY, None)
+            edit = Edit(stored, json.dumps(envelope).encode(), queue, job.priority)
+            assert self.apply([edit, edit]) == [True, False]
+            job.is_revoked = job.id in self.model.revoked
             # The scripts may put a Celery retry at the front of its sequence.
             job.crashes, job.is_migrated = 0, job.is_retry
             self.unreported.pop(job.name, None)
@@ -419,78 +438,87 @@ class RandomRun(LongJobSimulation):
             else:
                 self.model.publish(job)
 
-    def edit_queued(self, queue: str, plan: Planner) -> None:
-        """Apply edits to all lists of a queue, either directly or with scans."""
-        editor = QueueEditor(self.store, queue, lambda _: None)
-        self.store.connection.execute("DEL", f"{self.store.keys.root}{{{queue}}}:editor")
-        if self.model.options[queue].tenant_header:
-            self.store.classify("sidecar", QueueSpec(queue, PRIORITIES), batch_size=1000)
-        subqueues = queries.get_subqueues(self.store, queue)
-        groups = [
-            list(group)
-            for _, group in groupby(subqueues, lambda each: (each.priority, each.subqueue))
-        ]
-        groups += [[each] for each in queries.get_kombu_lists(self.store, queue, PRIORITIES)]
-        for lists in groups:
-            if self.chance(0.5):
-                editor.edit_lists(lists, plan)
-            else:
-                editor.scan(lists[0], MAX_JOBS, plan)
+    def apply(self, edits: Sequence[Edit]) -> list[bool]:
+        return [each for batch in apply_edits(self.store, edits) for each in batch]
+
+    def read_set(self, queue: str, state: RecordState) -> list[StoredJob]:
+        """Return a queue's scheduled or failed jobs, the latest first."""
+        return [job for batch in MessageReader(self.store).iter_set(queue, state, None) for job in batch]
+
+    def read_queued(self, queue: str) -> list[StoredJob]:
+        """Return the jobs in a queue's subqueues and in Kombu's lists, and check that none is missed."""
+        reader, lists = MessageReader(self.store), queries.get_subqueues(self.store, queue)
+        lists += queries.get_kombu_lists(self.store, queue, PRIORITIES)
+        found = [job for each in lists for batch in reader.iter_list(queue, each) for job in batch]
+        expected = sorted(job.name for job in self.model.select(State.QUEUED, queue))
+        assert sorted(get_name(each.raw) for each in found) == expected, "the reader has missed jobs"
+        return found
+
+    def adopt_or_unadopt(self) -> None:
+        """Give records to the first jobs of Kombu's list, or return them. Neither changes their order."""
+        queue, priority = self.draw_queue(), self.random.choice(self.priorities)
+        self.store.loses_next_reply = self.chance(0.2)
+        if self.chance(0.6):
+            self.log("adopt", queue, priority)
+            assert adopt(self.store, queue, priority, self.random.randint(1, 6)) == 0
+            self.check()
+        if self.chance(0.6):
+            self.log("unadopt", queue, priority)
+            self.store.loses_next_reply, self.caller_dies = False, self.chance(0.3)
+            unadopt(self.store, queue, priority)
+            self.follow_outbox()
+        self.store.loses_next_reply = self.caller_dies = False
 
     def delete_or_move(self) -> None:
         """Delete or move some queued jobs. The operator's process may be killed after any call."""
         queue, destination = self.draw_queue(), self.draw_queue()
-        chosen = {job.name for job in self.model.select(State.QUEUED, queue) if self.chance(0.3)}
-        order: dict[str, None] = {}
-
-        def plan(messages: Sequence[QueuedMessage]) -> list[Edit]:
-            selected = [each for each in messages if get_name(each.raw) in chosen]
-            order.update((get_name(each.raw), None) for each in selected)
-            if destination == queue:
-                return [Edit(each) for each in selected]
-            return [Edit(each, each.raw, destination, each.job_list.priority) for each in selected]
-
-        before = dict(self.store.take_snapshot().messages)
-        self.store.calls_until_kill = self.random.choice([math.inf, *range(1, 8)])
+        stored = [each for each in self.read_queued(queue) if self.chance(0.3)]
+        jobs = [self.model.jobs[get_name(each.raw)] for each in stored]
+        edits = [
+            Edit(each) if destination == queue else Edit(each, each.raw, destination, job.priority)
+            for each, job in zip(stored, jobs, strict=True)
+        ]
+        done: list[bool] = []
+        self.store.calls_until_kill = self.random.choice([math.inf, 1, 2])
         with suppress(ConnectionLost):
-            self.edit_queued(queue, plan)
-            assert chosen == set(order), "the operation has missed jobs"
+            for batch in apply_edits(self.store, edits):
+                done += batch
         self.store.calls_until_kill = math.inf
-        after = dict(self.store.take_snapshot().messages)
-        self.log("delete or move", queue, destination, *order)
-        for job in map(self.model.jobs.__getitem__, order):
-            if job.name not in after and destination == queue:
+        assert all(done), "the operation has missed jobs"
+        self.log("delete or move", queue, destination, jobs[: len(done)])
+        for job in jobs[: len(done)]:
+            if destination == queue:
                 del self.model.jobs[job.name]
-            elif (
-                after[job.name]
-                == self.store.keys.kombu_list(destination, job.priority)
-                != before[job.name]
-                and destination != queue
-            ):
-                self.seen_weights[destination, job.tenant_header].add(job.weight or 1)
-                job.queue, job.is_migrated = destination, job.is_migrated or job.is_retry
-                self.model.publish(job)
+                continue
+            self.seen_weights[destination, job.tenant_header].add(job.weight or 1)
+            job.queue, job.is_migrated = destination, job.is_migrated or job.is_retry
+            self.model.publish(job)
+            if job.claim and job.claim.mode == "debounce" and job.debounced_until and job in self.model.get_holders().values():
+                job.is_migrated = True  # It has the tenant that it had in its former queue.
+                self.model.schedule(job, int(job.debounced_until))
+        self.store.return_jobs()
 
     def remove_waiting(self) -> None:
-        """Remove a queued or scheduled job from where it is, as a cancel does."""
-        queue, reader = self.draw_queue(), MessageReader(self.store)
-        lists = queries.get_kombu_lists(self.store, queue, PRIORITIES)
-        lists += queries.get_subqueues(self.store, queue)
-        queued = [each for one in lists for batch in reader.scan_list(one) for each in batch]
-        messages: list[StoredMessage] = [*queued, *next(reader.iter_scheduled(queue), [])]
-        if messages:
-            message = self.random.choice(messages)
-            self.log("remove", self.model.jobs.pop(get_name(message.raw)))
-            assert [remove_message(self.store, queue, message) for _ in range(2)] == [True, False]
+        """Find a waiting job by its id, and remove it from where it is, as a cancel does."""
+        states = (State.QUEUED, State.SCHEDULED, State.OUTBOX)
+        if not (waiting := [job for state in states for job in self.model.select(state)]):
+            return
+        job = self.random.choice(waiting)
+        found = [*map(StoredJob.from_record, self.store.find_records([job.id]))]
+        found += (each for each in self.read_queued(job.queue) if not each.record)
+        stored = [each for each in found if get_name(each.raw) == job.name]
+        assert len(stored) == 1, f"{job} was found {len(stored)} times"
+        self.log("remove", self.model.jobs.pop(job.name))
+        assert self.apply([Edit(stored[0])] * 2) == [True, False]
 
     def run_now(self) -> None:
         """Make a scheduled job due."""
-        queue = self.draw_queue()
-        for message in next(MessageReader(self.store).iter_scheduled(queue), [])[-1:]:
-            job = self.model.jobs[get_name(message.raw)]
+        for stored in self.read_set(self.draw_queue(), RecordState.SCHEDULED)[:1]:
+            job = self.model.jobs[get_name(stored.raw)]
             self.log("run now", job)
-            raw = message.raw.replace(b'"eta":', b'"was":')
-            QueueEditor(self.store, queue, lambda _: None).apply([Edit(message, raw)])
+            raw = stored.raw.replace(b'"eta":', b'"was":')
+            assert self.apply([Edit(stored, raw, None, job.priority)]) == [True]
+            self.store.return_jobs()
             job.eta = job.debounced_until = 0
             self.model.promote(job)
 
@@ -513,6 +541,7 @@ class RandomRun(LongJobSimulation):
 
     def purge(self) -> None:
         queue, self.has_purged = self.draw_queue(), True
+        self.store.return_jobs()
         jobs = self.model.select(State.QUEUED, queue) + self.model.select(State.SCHEDULED, queue)
         self.record_purge(jobs, self.store.purge(queue, batch_size=self.random.randint(1, 3)))
 
@@ -529,11 +558,8 @@ class RandomRun(LongJobSimulation):
                 job for job in self.model.select(State.QUEUED, queue.name) if job.tenant == tenant
             ]
             names = {job.name for job in jobs}
-            self.edit_queued(
-                queue.name,
-                lambda batch: [Edit(each) for each in batch if get_name(each.raw) in names],
-            )
-            self.record_purge(jobs, len(names - dict(self.store.take_snapshot().messages).keys()))
+            stored = [each for each in self.read_queued(queue.name) if get_name(each.raw) in names]
+            self.record_purge(jobs, sum(self.apply([*map(Edit, stored)])))
             self.fill_slots()
 
     def record_purge(self, jobs: list[Job], deleted: int) -> None:
@@ -543,35 +569,69 @@ class RandomRun(LongJobSimulation):
             del self.model.jobs[job.name]
 
     def rollback(self) -> None:
-        """Stop all workers, return a queue's jobs to Kombu's lists, and start new workers."""
-        queue = self.draw_queue()
+        """Return a queue's jobs to Kombu's lists, perhaps while the workers are still stopping. Then start new ones."""
+        queue, model = self.draw_queue(), self.model
         self.log("rollback", queue)
         assert self.store.rollback(queue) is None
-        for worker in self.workers:
-            self.stop(worker)
+        stopping = [worker for worker in self.workers if self.chance(0.6)]
+        for worker in list(self.workers):
+            if worker in stopping:
+                info = replace(self.describe(worker), stopping=True)
+                self.store.heartbeat(worker.id, info, options=model.options.values())
+            else:
+                self.stop(worker)
+        options = model.options[queue]
+        model.options[queue] = QueueOptions(ordered=options.ordered, single_active=options.single_active)
+        model.slots = 0
+        self.store.set_queue_options(queue, model.options[queue])
         while self.store.rollback(queue, self.random.randint(1, 5)):
             pass
-        self.model.migrate(queue)
-        self._drop_outdated_calls(queue)
-        locations = dict(self.store.take_snapshot().messages)
-        for job in self.model.select(State.QUEUED, queue) + self.model.select(
-            State.SCHEDULED, queue
-        ):
-            assert locations.get(job.name) == self.store.keys.kombu_list(queue, job.priority)
-            self.model.free_key(job)
-            self.model.publish(job)
+        model.migrate(queue)
+        for job in model.select(State.QUEUED, queue) + model.select(State.SCHEDULED, queue):
+            if job.claim and job.claim.mode != "debounce":
+                model.free_key(job)
+        self.check_rolled_back(queue)
+        for worker in stopping:
+            for slot, delivery in list(worker.deliveries.items()):
+                if delivery.job.queue == queue and self.chance(0.7):
+                    self.end_while_stopping(worker, slot)
+                    self.check_rolled_back(queue)
+            self.stop(worker)
+            self.check_rolled_back(queue)
+        model.options[queue] = options
+        model.migrate(queue)
+        self._unweighted.add(queue)
         self.wait(1)
 
-    def _drop_outdated_calls(self, queue: str) -> None:
-        """Check that a rollback has handed over the last call of each debounced job, and remove any earlier one."""
-        for job in self.model.get_holders().values():
-            if job.queue == queue and job.trailer and job.trailer.mode == "debounce":
-                key = self.store.keys.kombu_list(queue, job.priority)
+    def end_while_stopping(self, worker: Worker, slot: int) -> None:
+        """Let a slot put back its job, or publish a retry."""
+        delivery = worker.deliveries[slot]
+        if delivery.started_at and self.chance(0.3):
+            self.retry(worker, slot, self.random.choice(DELAYS_MS))
+        elif delivery.started_at:
+            self.put_back(worker, slot)
+        elif self.chance(0.5):
+            self.schedule(worker, slot, self.model.now + 1000, keep_position=self.chance(0.5))
+        else:
+            closed = TaskLimit(f"closed[{next(self.numbers)}]", LimitRule(0))
+            assert not self.store.acquire_limits(delivery.reservation.tag, [closed])
+            self.model.release(worker.deliveries.pop(slot).job, started=False)
+            self.model.publish(delivery.job)
+        self.store.return_jobs()  # At the latest, the worker does so when it unregisters.
+
+    def check_rolled_back(self, queue: str) -> None:
+        """Check that stock workers can see all waiting jobs of a queue, and the last call of each debounced one."""
+        snapshot, model = self.store.take_snapshot(), self.model
+        locations = dict(snapshot.messages)
+        for job in model.select(State.QUEUED, queue) + model.select(State.SCHEDULED, queue):
+            key = self.store.keys.kombu_list(queue, job.priority)
+            assert locations.get(job.name) == key, f"{job} is in {locations.get(job.name)!r}"
+            if job.claim and job.claim.mode == "debounce" and job in model.get_holders().values():
                 listed = self.store.connection.execute("LRANGE", key, 0, -1)
-                last, *earlier = (raw for raw in listed if f'"id": "{job.name}"'.encode() in raw)
-                assert json.loads(last)["headers"]["call"] == job.last_call
-                if earlier:
-                    self.store.connection.execute("LREM", key, 1, earlier[0])
+                [message] = (raw for raw in listed if get_name(raw) == job.name)
+                assert json.loads(message)["headers"]["call"] == job.last_call
+            model.publish(job)
+        self.follow_kombu_lists(snapshot)
 
     def drain(self) -> None:
         """Clear the overrides, run all remaining jobs, and report all failures."""
@@ -592,7 +652,7 @@ class RandomRun(LongJobSimulation):
                 self.check()
             self.check()
             self.report_failure()
-            if not self.unreported and len(self.model.select(State.DEAD)) == len(self.model.jobs):
+            if not self.unreported and len(self.model.select(State.FAILED)) == len(self.model.jobs):
                 return
         pytest.fail(f"some jobs never end: {list(self.model.jobs.values())}")
 
@@ -603,6 +663,7 @@ class RandomRun(LongJobSimulation):
         self.wait(8 * 24 * HOUR_MS if self.model.plans else HOUR_MS)
         self.store.maintain_queues(self.queues)
         self.stop(self.workers[0])
+        self.store.take_snapshot()
         for queue in self.model.options:
             self.usage.check(queue)
             for tenant in self.tenants:
