@@ -107,6 +107,7 @@ class JobRecord(NamedTuple):
         """Write the record's changes into its decoded message."""
         fields, properties = self.fields, envelope["properties"]
         properties.update(json.loads(fields.get("properties", "{}")))
+        properties.pop(CRASHES_PROPERTY, None)
         if "crashes" in fields:
             properties[CRASHES_PROPERTY] = fields["crashes"]
         if "redelivered_at" in fields and isinstance(info := properties.get("delivery_info"), dict):

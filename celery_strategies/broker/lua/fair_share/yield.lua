@@ -17,7 +17,7 @@ end
 reservation.has_state = true
 local job = reservations.get_job(reservation)
 if job then
-  job.properties = ARGV[3]
+  job.properties, job.crashes = ARGV[3], nil -- The job has made progress since any crash.
   if not settlement.suspend(reservation, job) then
     local tenant = ids.parse_subqueue(reservation.subqueue)
     -- Like a retry that is due, an ordered job blocks its sequence until it is fetched.
