@@ -84,6 +84,16 @@ function settlement.detach(reservation)
   })
 end
 
+-- If a reserved job's queue was rolled back while its worker was stopping, return the job to Kombu's list. Returns
+-- whether it has. Otherwise the caller must give the job a place.
+function settlement.hand_over(job)
+  local is_rolled_back = queues.is_rolled_back(job.queue)
+  if is_rolled_back then
+    subqueues.return_to_kombu(job, true)
+  end
+  return is_rolled_back
+end
+
 -- Add a reserved job to its tenant's throttled subqueue for a limit: at the front if it came from there. The caller
 -- must still release the reservation.
 function settlement.throttle(reservation, job, limit_id)
@@ -95,9 +105,6 @@ end
 -- Make a reserved job the first that waits for a limit, in its queue and priority. The caller must still release the
 -- reservation.
 function settlement.throttle_first(reservation, job, limit_id)
-  if queues.is_rolled_back(job.queue) then
-    return subqueues.return_to_kombu(job, true)
-  end
   local subqueue = ids.throttled_subqueue(ids.parse_subqueue(reservation.subqueue), limit_id)
   subqueues.push(job, subqueue, { front = true, due = true, weight = reservation.weight })
   wait_lists.move_to_front(job.queue, job.priority, subqueue)
@@ -106,8 +113,7 @@ end
 -- If a reserved job has stopped halfway and has permits, let it wait with them before its tenant's backlog, at least
 -- until `until_ms` if that is given. Returns whether it has. The caller must still release the reservation.
 function settlement.suspend(reservation, job, until_ms)
-  local may_wait = reservation.has_state and not queues.is_rolled_back(job.queue)
-  local subqueue = may_wait and require('permits').keep(reservation)
+  local subqueue = reservation.has_state and require('permits').keep(reservation)
   if subqueue then
     if until_ms then
       require('limit_rules').pause(select(2, ids.parse_subqueue(subqueue)), until_ms)
@@ -128,11 +134,11 @@ end
 -- Put a reserved job before the backlog of its tenant and priority. Unless `keep_charge` is set, refund the tenant's
 -- turn. The caller must still release the reservation.
 function settlement.requeue_front(reservation, job, keep_charge)
-  if settlement.suspend(reservation, job) then
+  if settlement.hand_over(job) or settlement.suspend(reservation, job) then
     return
   end
   local options = queues.get_options(job.queue) or {}
-  if returns_to_kombu(reservation, options) or queues.is_rolled_back(job.queue) then
+  if returns_to_kombu(reservation, options) then
     return subqueues.return_to_kombu(job, true)
   end
   local subqueue = reservation.subqueue

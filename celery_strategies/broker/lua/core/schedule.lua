@@ -19,7 +19,7 @@ if not reservation then
 end
 local job = reservations.get_job(reservation)
 local keeps_position, until_ms = placement == models.Placement.KEEP_POSITION, math.ceil(clock.precise_ms + delay_ms)
-if job and keeps_position and settlement.suspend(reservation, job, until_ms) then
+if job and (settlement.hand_over(job) or keeps_position and settlement.suspend(reservation, job, until_ms)) then
   job = nil
 end
 if job and keeps_position and reservation.ordered then
@@ -31,7 +31,7 @@ elseif job then
   scheduled.add(job, due_ms)
 end
 -- Stock workers get their part of the jobs in Kombu's list.
-if placement == models.Placement.FRONT and (reservation.subqueue or not require('stock').is_working()) then
+if job and placement == models.Placement.FRONT and (reservation.subqueue or not require('stock').is_working()) then
   require('etas').schedule_following(reservation, due_ms - delay_ms)
 end
 settlement.release(reservation, false)

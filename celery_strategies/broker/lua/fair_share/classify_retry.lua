@@ -15,7 +15,7 @@ local BATCH_SIZE = 100
 
 local reservation = reservations.find(ARGV[2])
 local options = reservation and reservation.ordered and queues.get_options(reservation.queue)
-if not options then
+if not options or queues.is_rolled_back(reservation.queue) then
   return { 0, 0 }
 end
 local moved = classifier.classify(reservation.queue, reservation.priority, options, BATCH_SIZE)

@@ -18,7 +18,7 @@ reservation.has_state = true
 local job = reservations.get_job(reservation)
 if job then
   job.properties, job.crashes = ARGV[3], nil -- The job has made progress since any crash.
-  if not settlement.suspend(reservation, job) then
+  if not (settlement.hand_over(job) or settlement.suspend(reservation, job)) then
     local tenant = ids.parse_subqueue(reservation.subqueue)
     -- Like a retry that is due, an ordered job blocks its sequence until it is fetched.
     local limit_id = reservation.ordered and ids.retry_limit(reservation.queue, reservation.priority, tenant)

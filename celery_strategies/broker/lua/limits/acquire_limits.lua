@@ -63,7 +63,7 @@ end
 -- End the reservation, after `throttle` has made the job wait for a limit, as the functions of _settlement.lua do.
 local function give_up(throttle, limit)
   local job = reservations.get_job(reservation)
-  if job then
+  if job and not settlement.hand_over(job) then
     throttle(reservation, job, limit)
   end
   settlement.release(reservation, false)

@@ -29,7 +29,7 @@ local job = reservations.get_job(reservation)
 if job then
   job.properties = ARGV[3]
 end
-if job and not settlement.suspend(reservation, job) then
+if job and not (settlement.hand_over(job) or settlement.suspend(reservation, job)) then
   if ARGV[6] == '1' then
     require('unique').retake(job)
   end

@@ -19,7 +19,9 @@ end
 local key, hash = unique.find(job.unique)
 local is_replaced = key and unique.merge_pending(job, hash)
 if key and (tonumber(call('HGET', hash, 'due_at')) or 0) > now_ms then
-  unique.reschedule(job)
+  if not settlement.hand_over(job) then
+    unique.reschedule(job)
+  end
 elseif is_replaced then
   -- The maximum wait has passed. Further calls must not keep replacing the message before it can start.
   unique.delete(key)
