@@ -189,6 +189,9 @@ end
 -- then waits in the list `outbox`, and so do those after it, until the caller runs return_jobs.lua. If the caller dies
 -- first, any sidecar does that.
 function subqueues.return_to_kombu(job, front)
+  if job.unique then
+    require('unique').merge_pending(job)
+  end
   this_call.uses_outbox = this_call.uses_outbox or jobs.has_changes(job)
   if not this_call.uses_outbox then
     return subqueues.push_to_kombu(job, jobs.get_message(job), front)

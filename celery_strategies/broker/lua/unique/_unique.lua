@@ -128,8 +128,9 @@ local function take_pending(hash)
 end
 
 -- Give a job the pending message of its key, and return whether there was one.
-function unique.merge_pending(job, hash)
-  local pending = take_pending(hash)
+function unique.merge_pending(job)
+  local key, hash = unique.find(job.unique)
+  local pending = key and take_pending(hash)
   if pending then
     unique.merge(job, pending)
   end
@@ -157,10 +158,10 @@ end
 
 -- Note that a reservation is about to end, and that its job waits again unless unique.finish() has been called.
 function unique.on_settled(reservation)
-  local key, hash = unique.find(reservation.unique)
+  local key = unique.find(reservation.unique)
   local job = key and jobs.get(reservation.job)
   if job then
-    unique.merge_pending(job, hash)
+    unique.merge_pending(job)
   end
   if key then
     unique.set_queued(key, reservation.queue)

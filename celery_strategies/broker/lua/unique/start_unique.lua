@@ -17,7 +17,7 @@ if not job then
   return reservation and 1 or 0
 end
 local key, hash = unique.find(job.unique)
-local is_replaced = key and unique.merge_pending(job, hash)
+local is_replaced = unique.merge_pending(job)
 if key and (tonumber(call('HGET', hash, 'due_at')) or 0) > now_ms then
   if not settlement.hand_over(job) then
     unique.reschedule(job)
