@@ -90,10 +90,11 @@ function unique.on_recorded(job, claim)
   end
 end
 
--- Note that a job has entered one of Kombu's lists. No later call could replace its message there.
+-- Note that a job has entered one of Kombu's lists. No later call could replace its message there, or see
+-- that it is revoked.
 function unique.on_listed(job, list)
   local key, hash = unique.find(job.unique)
-  if key and select(3, unique.parse(job.unique)) == 'debounce' then
+  if key and (job.revoked or select(3, unique.parse(job.unique)) == 'debounce') then
     unique.delete(key)
   elseif key then
     call('HSET', hash, 'list', list, 'listed_at', clock.now_ms)
