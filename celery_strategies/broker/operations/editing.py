@@ -47,6 +47,7 @@ def apply_edits(store: Store, edits: Iterable[Edit]) -> Iterator[list[bool]]:
     for batch in _split(edits):
         arguments = chain.from_iterable(edit.encode() for edit in batch)
         yield list(map(bool, store.run_script("edit_jobs", *arguments)))
+        store.return_jobs()
 
 
 def _split(edits: Iterable[Edit]) -> Iterator[list[Edit]]:

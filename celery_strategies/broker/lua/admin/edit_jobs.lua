@@ -62,14 +62,14 @@ end
 local function replace(old, has_stopped, message, destination, priority)
   local envelope, tenant = messages.decode(message), ids.parse_subqueue(old.subqueue)
   local job = jobs.create(destination ~= '' and destination or old.queue, priority, message, envelope)
-  job.subqueue, job.unsorted = tenant, old.unsorted
+  job.subqueue, job.unsorted, job.revoked = tenant, old.unsorted, job.revoked or old.revoked
   if destination == '' then
     run_now(job, envelope, old.subqueue)
   elseif has_stopped and (queues.get_options(job.queue) or {}).stop_at_failure then
     -- As a retry that is due, the job blocks its sequence in all priorities until it is fetched.
     subqueues.push(job, ids.throttled_subqueue(tenant, ids.retry_limit(job.queue, priority, tenant)), {})
   elseif not unique.reschedule(job) then
-    subqueues.push_to_kombu(job, message)
+    subqueues.return_to_kombu(job)
   end
   queues.enable_subqueues(job.queue) -- Commands list the queues that have options.
 end
