@@ -12,7 +12,9 @@ local queues = require('queues')
 local subqueues = require('subqueues')
 
 local queue, priority, moved = ARGV[2], ARGV[3], 0
-if (queues.get_options(queue) or {}).tenant_header then
+local options = queues.get_options(queue) or {}
+-- In an ordered queue, a job that has reached the list could overtake those in the outbox.
+if options.tenant_header or options.single_active then
   return 0
 end
 local key = keys.jobs(queue, priority, ids.NO_TENANT)
