@@ -64,9 +64,10 @@ def build_message(name: str, tenant: str | None = None, weight: float | None = N
 
 
 def get_name(raw: bytes | None) -> str:
-    """Return the name of a message."""
+    """Return the name of a message: its id, or for a debounced job the name of its latest call."""
     assert raw is not None
-    return str(json.loads(raw)["headers"]["id"])
+    headers = json.loads(raw)["headers"]
+    return str(headers.get("call", headers["id"]))
 
 
 class Slot:
@@ -177,13 +178,16 @@ class Fleet:
                 )
                 self.client.lpush(KEYS.kombu_list(queue, priority), raw)
 
-    def debounce(self, name: str) -> None:
-        """Call a debounced task of the tenant a, with the key ``ab``. Its job is due at once."""
-        token = name.encode().hex()
-        claim = {UNIQUE_FIELD: UniqueClaim("ab", token, "debounce").encode()}
-        message = json.dumps(json.loads(build_message(name, "a")) | claim)
-        now_ms = 1000 * time.time()
-        call = UniqueCall(message, "ab", token, "debounce", "call", name, "work", "jobs", 0, now_ms)
+    def debounce(self, name: str, retried: str | None = None) -> None:
+        """Call a debounced task of the tenant a, with the key ``ab``, or retry a job of it. The job is due at once."""
+        task_id, token = retried or name, name.encode().hex()
+        envelope = json.loads(build_message(task_id, "a"))
+        envelope["headers"]["call"] = name
+        envelope[UNIQUE_FIELD] = UniqueClaim("ab", token, "debounce").encode()
+        call = UniqueCall(
+            json.dumps(envelope), "ab", token, "debounce", "retry" if retried else "call",
+            task_id, "work", "jobs", 0, int(1000 * time.time()),
+        )  # fmt: skip
         self.store.run_script("publish_unique", *call.get_arguments())
 
     def classify(self, queue: str = "jobs") -> None:
@@ -231,6 +235,9 @@ class Fleet:
     def apply(self, edits: Iterable[Edit]) -> int:
         """Apply edits, and return the number of jobs changed."""
         return sum(map(sum, apply_edits(self.store, edits)))
+
+    def count_records(self) -> int:
+        return int(self.client.hlen(KEYS.records))
 
     def all_keys(self) -> set[str]:
         """Return the names of all keys."""

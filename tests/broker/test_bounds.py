@@ -38,5 +38,5 @@ def test_the_timers_of_one_queue_do_not_concern_the_workers_of_another(fleet: Fl
 
 
 def test_the_number_of_stored_revokes_is_capped(fleet: Fleet):
-    fleet.store.add_revoked([f"{n:03}" for n in range(300)], ttl=60, max_records=250)
-    assert len(fleet.store.prune_and_get_revoked(60, 1000)) == 250
+    fleet.store.revoke([f"{n:03}" for n in range(300)], ttl=60, max_ids=250)
+    assert len(fleet.store.get_revoked()) == 250

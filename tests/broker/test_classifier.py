@@ -51,7 +51,8 @@ def classify_all(fleet: Fleet) -> list[int]:
 
 
 def read_subqueue(fleet: Fleet, tenant: str | None) -> list[str]:
-    return fleet.client.lrange(KEYS.jobs("jobs", 0, SubqueueId(tenant)), 0, -1)[::-1]
+    references = fleet.client.zrange(KEYS.jobs("jobs", 0, SubqueueId(tenant)), 0, -1)
+    return fleet.client.hmget(KEYS.messages, references)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -74,7 +75,7 @@ def test_a_batch_is_bounded_and_takes_one_push_for_each_tenant(fleet: Fleet):
     )
     fleet.client.config_resetstat()
     assert classify_all(fleet) == [250] * 12
-    assert fleet.client.info("commandstats")["cmdstat_lpush"]["calls"] == 12
+    assert fleet.client.info("commandstats")["cmdstat_zadd"]["calls"] == 12
 
     fleet.client.lpush("jobs", *(build(n, {"fair_key": f"tenant {n}"}) for n in range(300)))
     assert classify_all(fleet) == [250, 50]

@@ -16,10 +16,10 @@ from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, Fleet
 
 QUEUE_KEYS = (
-    "state subqueues:0 jobs:0:a due:0:a unblocked:0:a wait_list:task:crm scheduled dead unreported "
+    "state subqueues:0 jobs:0:a unblocked:0:a wait_list:task:crm scheduled failed unreported by_tenant "
     "consumers declarations timers"
 )
-GLOBAL_KEYS = "workers queues running limit:task:crm blocked_queues:task:crm problems worker:worker"
+GLOBAL_KEYS = "workers queues running limit:task:crm blocked_queues:task:crm problems worker:worker records messages"
 #: For the templates of the keys. Any other parameter is the tenant.
 PARAMETERS = {
     "queue": "jobs",
@@ -29,8 +29,8 @@ PARAMETERS = {
     "id": "worker",
     "name": "worker",
 }
-#: Whoever overwrites one of these keys has deleted messages or reservations.
-JOB_KEYS = ("jobs", "due", "scheduled", "dead", "unique", "worker")
+#: Whoever overwrites one of these keys has deleted messages, or what is known about them. A repair restores references.
+JOB_KEYS = ("records", "messages", "unique")
 
 
 def heartbeat(fleet: Fleet) -> str:

@@ -62,7 +62,7 @@ def test_a_burst_takes_one_fetch_for_a_hundred_jobs_and_keeps_its_order(fleet: F
     ids=str,
 )
 def test_an_unusual_job_is_left_to_a_slot(fleet: Fleet, headers):
-    fleet.store.add_revoked(["revoked"], 60, 100)
+    fleet.store.revoke(["revoked"], 60, 100)
     publish(fleet, "first")
     publish(fleet, "second", expires=LATER)
     publish(fleet, "unusual", **headers)
@@ -78,10 +78,10 @@ def test_an_eta_is_read_as_by_python(fleet: Fleet):
         zone = timezone(timedelta(minutes=15 * number - 720))
         eta = (now + timedelta(days=29 * number**1.5)).astimezone(zone)
         publish(fleet, str(number), eta=eta.isoformat())
-        expected[str(number)] = 1000 * eta.timestamp()
+        expected[str(number)] = round(1000 * (1000 * eta.timestamp()))
     publish(fleet, "last")
     schedule_next(fleet)
-    entries = fleet.client.zrange(KEYS.scheduled("jobs"), 0, -1, withscores=True)
-    found = {json.loads(entry.split(" ", 2)[2])["headers"]["id"]: ms for entry, ms in entries}
+    members = fleet.client.zrange(KEYS.scheduled("jobs"), 0, -1)
+    found = {member.partition(" ")[2]: int(member.partition(":")[0]) for member in members}
     del found["first"]
     assert found == expected

@@ -6,6 +6,7 @@ import time
 
 import pytest
 
+from celery_strategies.broker.constants import REVOKE_GRACE
 from celery_strategies.broker.models import LimitId, QueueSpec, TaskLimit
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
@@ -55,14 +56,14 @@ def test_pauses_overrides_and_revokes_stay(fleet: Fleet, evict):
     store.pause(Target(task="mail").pause_id, until_ms)
     store.override_limit(LimitId.for_tenant("jobs", "c"), LimitRule(0))
     store.override_limit(LimitId.for_tenant(None, "f"), LimitRule(0))
-    store.add_revoked(["revoked"], 60, 100)
+    store.revoke(["revoked"], 60, 100)
     evict()
     fleet.publish("a*1 b*1 c*1 f*1")
     fleet.publish("d*1", "other")
     assert fleet.drain("jobs other") == ""
     fleet.publish("e*1")
     assert fleet.slot().start(TaskLimit("pause of mail", LimitRule())) is None
-    assert store.is_revoked("revoked")
+    assert store.is_revoked("revoked", b"revoked")
 
 
 def test_the_latest_call_of_a_debounced_job_stays(fleet: Fleet, evict):
@@ -77,12 +78,12 @@ def test_the_latest_call_of_a_debounced_job_stays(fleet: Fleet, evict):
 
 def test_workers_clean_up_what_cannot_expire(fleet: Fleet, clock):
     fleet.store.pause(Target(queue="jobs", tenant="a").pause_id, 1000 * (time.time() + 60))
-    fleet.store.add_revoked(["revoked"], 60, 100)
+    fleet.store.revoke(["revoked"], 60, 100)
     fleet.debounce("first")
     fleet.debounce("latest")
     fleet.client.delete(KEYS.scheduled("jobs"))
     keys = KEYS.limit(LimitId.for_tenant("jobs", "a")), KEYS.revoked, KEYS.unique("ab")
-    for seconds, remaining in ((59, 3), (2, 1), (8 * DAY, 0)):
+    for seconds, remaining in ((59, 3), (2, 2), (REVOKE_GRACE + 8 * DAY, 0)):
         clock.advance(seconds)
         fleet.store.maintain_queues([QueueSpec("jobs")])
         assert fleet.client.exists(*keys) == remaining

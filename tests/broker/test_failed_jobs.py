@@ -23,14 +23,14 @@ def fail(fleet: Fleet, jobs: str, traceback: str = "", queue: str = "jobs") -> N
 
 def get_kept(fleet: Fleet, queue: str = "jobs") -> tuple[str, int]:
     """Return the names of the kept jobs, and the number dropped."""
-    failed_jobs = fleet.client.xrange(fleet.store.keys.dead(queue))
-    names = [get_name(failed_job["message"]) for _, failed_job in failed_jobs]
+    names = [get_name(job.raw) for job in fleet.read_failed(queue)]
     return " ".join(names), int(fleet.client.hget(fleet.store.keys.state(queue), "evicted") or 0)
 
 
 def measure_failed_jobs(fleet: Fleet) -> int:
     """Return the memory that Redis reports for the failed jobs of all queues."""
-    keys = (key for key in fleet.all_keys() if key.endswith((":dead", ":evictable")))
+    suffixes = (":records", ":messages", ":failed", ":by_tenant", ":evictable")
+    keys = (key for key in fleet.all_keys() if key.endswith(suffixes))
     return sum(fleet.client.memory_usage(key, samples=0) for key in keys)
 
 
@@ -52,7 +52,8 @@ def test_a_failure_is_kept_together_with_its_ack(fleet: Fleet):
     tag, error = fleet.slots["a1"].pop_tag(), RaisedError("ValueError", "bad", "")
     assert [fleet.store.keep_failed(tag, error) for _ in range(2)] == [True, False]
     assert get_kept(fleet) == ("a1", 0)
-    assert not fleet.client.exists("unacked", "strategies:{jobs}:unreported")
+    assert not fleet.store.get_reservations("worker")
+    assert not fleet.client.exists("strategies:{jobs}:unreported")
 
 
 def test_the_number_is_capped(fleet: Fleet):
@@ -188,7 +189,7 @@ def test_an_operator_can_raise_that_budget_until_redis_is_nearly_full(small_flee
 
 def test_revokes_and_the_audit_log_follow_maxmemory(small_fleet: Fleet):
     store = small_fleet.store
-    store.add_revoked([f"{number:036}" for number in range(6000)], 3600, 50_000)
+    store.revoke([f"{number:036}" for number in range(6000)], 3600, 50_000)
     for number in range(400):
         audit.add_entry(store, audit.Actor(None, "python"), "revoke", {"task_id": number})
     assert small_fleet.client.zcard(store.keys.revoked) == 5333
@@ -211,7 +212,7 @@ def test_the_broadcast_copies_of_a_departed_worker_stay_within_the_retention(
     assert fleet.all_keys() == {"test clock"}
 
 
-@pytest.mark.parametrize("lost", ["evictable_bytes", "{jobs}:evictable", "{jobs}:dead"])
+@pytest.mark.parametrize("lost", ["kept_bytes:evictable", "{jobs}:evictable", "{jobs}:failed", "records"])
 def test_the_budget_recovers_from_a_key_that_was_deleted(fleet: Fleet, lost):
     fleet.store.set_retention(Retention(max_bytes=50_000), [])
     fail(fleet, "a*3", "x" * 10_000)
@@ -219,7 +220,7 @@ def test_the_budget_recovers_from_a_key_that_was_deleted(fleet: Fleet, lost):
     fleet.store.maintain_queues([QueueSpec("jobs")])
     fail(fleet, "b*9", "x" * 5000, "other")
     assert get_kept(fleet, "other")[0].endswith("b8 b9")
-    assert fleet.client.zscore("strategies:evictable_bytes", "") >= -50_000
+    assert fleet.client.zscore("strategies:kept_bytes:evictable", "") >= -50_000
 
 
 def test_a_job_that_has_stopped_its_sequence_is_never_dropped(small_fleet: Fleet):

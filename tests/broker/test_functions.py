@@ -46,7 +46,7 @@ def run_job(store: OperatorStore) -> None:
     held = store.fetch("worker", 0, [QueueSpec("jobs")])
     assert held
     assert get_name(held.message) == "job"
-    assert store.connection.execute("HLEN", store.keys.unacked) == 1
+    assert store.connection.execute("HLEN", store.keys.records) == 1
     assert store.ack(held.tag)
 
 

@@ -15,9 +15,8 @@ from celery_strategies.broker.models import (
     TaskLimit,
 )
 from celery_strategies.broker.models.ids import Target
-from celery_strategies.broker.publish import UniqueCall
 from celery_strategies.settings import LimitRule
-from tests.broker.fleet import KEYS, Fleet, Slot, build_message
+from tests.broker.fleet import KEYS, Fleet, Slot
 
 LOCK = TaskLimit("sync[acme]", LimitRule(1))
 RATE = TaskLimit("sync[acme]", LimitRule(None, 600_000))
@@ -86,45 +85,41 @@ def test_a_crash_count_ends_with_its_job(fleet: Fleet, end):
     slot.requeue(RequeueReason.CRASHED, 5)
     slot.fetch()
     assert fleet.store.admit_suspect(slot.held.tag, 5)
-    assert find_keys(fleet, "crashes")
+    assert [record.fields["crashes"] for record in fleet.store.find_records(["a1"])] == [1]
     if end == "dropped":
         fail(slot)
     else:
         getattr(slot, end)()
-    assert not find_keys(fleet, "crashes")
+    assert not fleet.client.exists(KEYS.records, KEYS.messages)
 
 
 def fail(slot: Slot) -> None:
     assert slot.store.fail_job(slot.pop_tag(), "a reason", FailureCause.REPORTED, started=True)
 
 
-def debounce(fleet: Fleet, token: str, kind: str = "call") -> None:
+def debounce(fleet: Fleet, name: str, retried: str | None = None) -> None:
     """Publish a debounced job that is due at once, or its retry."""
-    now_ms = round(1000 * time.time())
-    call = UniqueCall(
-        build_message(token), "f", token, "debounce", kind, token, "task", "jobs", 0, now_ms, 0
-    )
-    fleet.store.run_script("publish_unique", *call.get_arguments())
+    fleet.debounce(name, retried)
     fleet.store.promote_scheduled(["jobs"])
 
 
-def start(slot: Slot, generation: int) -> str | None:
+def start(slot: Slot) -> str | None:
     """Fetch and start a debounced job. Return the id of the job that supersedes it, if any."""
-    name = slot.fetch()
-    assert slot.store.start_unique(slot.held.tag)
-    return slot.store.start_generation("f", generation, name)
+    slot.fetch()
+    assert (reply := slot.store.start_unique(slot.held.tag))
+    return None if reply is True else reply
 
 
 def test_a_debounce_key_is_remembered_only_while_an_older_job_can_return(fleet: Fleet):
     slot = fleet.slot()
     debounce(fleet, "a1")
-    assert start(slot, 1) is None
-    debounce(fleet, "a2", "retry")
+    assert start(slot) is None
+    debounce(fleet, "a2", retried="a1")
     slot.ack()
     debounce(fleet, "b1")  # Due jobs go before the retry.
-    assert start(slot, 2) is None
+    assert start(slot) is None
     slot.ack()
-    assert start(slot, 1) == "b1"
+    assert start(slot) == "b1"
     assert slot.fetch() is None
     assert not find_keys(fleet, "generations")
 
@@ -132,13 +127,13 @@ def test_a_debounce_key_is_remembered_only_while_an_older_job_can_return(fleet: 
 def test_a_failed_debounced_job_is_remembered_as_long_as_it_is_kept(fleet: Fleet):
     slot = fleet.slot()
     debounce(fleet, "a1")
-    start(slot, 1)
+    start(slot)
     fail(slot)
     debounce(fleet, "b1")
-    start(slot, 2)
+    start(slot)
     slot.ack()
     fleet.retry_failed_jobs()
-    assert start(slot, 1) == "b1"
+    assert start(slot) == "b1"
     fail(slot)
     fleet.store.set_retention(Retention(max_jobs=0), ["jobs"])
     assert not find_keys(fleet, "generations")

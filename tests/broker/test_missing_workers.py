@@ -50,7 +50,7 @@ def test_a_started_job_is_reported_as_lost_when_the_grace_period_ends(fleet, clo
     clock.advance(1)
     assert recover(fleet) == (0, 1)
     assert fleet.store.claim_failure(["jobs"], 1000)
-    assert not fleet.client.exists(KEYS.worker("away"), KEYS.unacked)
+    assert not fleet.client.exists(KEYS.worker("away"))
 
 
 def test_a_job_that_outlasts_the_grace_period_succeeds_if_its_worker_is_back(fleet, clock, tag):
@@ -60,13 +60,13 @@ def test_a_job_that_outlasts_the_grace_period_succeeds_if_its_worker_is_back(fle
         clock.advance(GRACE)
     register(fleet)
     assert fleet.store.ack(tag)
-    assert not fleet.client.exists(KEYS.dead("jobs"), KEYS.unacked)
+    assert not fleet.client.exists(KEYS.failed("jobs"), KEYS.records)
 
 
 def test_a_late_failure_is_kept_with_its_own_reason(fleet, tag):
     assert fleet.store.keep_failed(tag, RaisedError("ValueError", "no", ""))
-    [(_, failed_job)] = fleet.client.xrange(KEYS.dead("jobs"))
-    assert failed_job["error"] == "ValueError"
+    [job] = fleet.read_failed()
+    assert job.record.fields["failure"]["error"] == "ValueError"
 
 
 def test_a_worker_that_is_missing_again_gets_a_new_grace_period(fleet, clock, tag):

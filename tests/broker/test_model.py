@@ -25,7 +25,6 @@ from celery_strategies.broker.functions import Functions
 from celery_strategies.broker.models import (
     LimitId,
     QueueOptions,
-    QueueSpec,
     RecordState,
     RequeueReason,
     TaskLimit,

@@ -43,7 +43,7 @@ def test_a_job_returns_to_the_list_that_kombu_published_it_to(redis, prefix, sep
                 store.set_queue_options(queue, FAIR)
                 store.classify("worker", QueueSpec(queue, PRIORITIES))
                 assert {(queue, priority, SubqueueId(queue)) for priority in PRIORITIES} <= {
-                    store.keys.parse_jobs(key) for key in get_lists()
+                    store.keys.parse_jobs(key) for key in redis.client.scan_iter(_type="zset")
                 }
             slots = [Slot(store, "worker", index, [queue], "priority") for index in range(4)]
             assert [slot.fetch() for slot in slots] == [queue, queue, queue, None]

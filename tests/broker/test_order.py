@@ -14,9 +14,8 @@ from celery_strategies.broker.models import (
     SubqueueId,
     TaskLimit,
 )
-from celery_strategies.broker.operations.browse import MessageReader
+from celery_strategies.broker.operations.browse import StoredJob
 from celery_strategies.broker.operations.editing import Edit
-from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, Fleet
 from tests.broker.test_groups import GROUPS, retry
@@ -122,9 +121,8 @@ def test_deleting_a_throttled_first_job_wakes_the_workers_for_the_next(fleet: Fl
     fleet.publish("-*2")
     assert fleet.slot().start(CRM) is None
     fleet.client.delete(KEYS.marker("jobs"))
-    subqueue = SubqueueId(None, LimitId.for_task("crm"))
-    job_list = JobList(KEYS.jobs("jobs", 0, subqueue), 0, 1, "jobs", throttled_by=subqueue.limit)
-    [[job]] = MessageReader(fleet.store).iter_list(job_list)
-    assert fleet.apply("jobs", [Edit(job)]) == 1
+    [record] = fleet.store.find_records(["-1"])
+    assert record.subqueue == SubqueueId(None, LimitId.for_task("crm"))
+    assert fleet.apply([Edit(StoredJob.from_record(record))]) == 1
     assert "job" in fleet.client.zrange(KEYS.marker("jobs"), 0, -1)
     assert fleet.drain() == "-2"

@@ -10,11 +10,12 @@ from celery_strategies.broker.models import (
     Checkpoint,
     Competition,
     LimitId,
+    QueueOptions,
     QueueSpec,
     RequeueReason,
     Verdict,
     WorkerInfo,
-    with_checkpoint,
+    encode_properties,
 )
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
@@ -43,8 +44,20 @@ def test_a_job_that_saves_a_new_state_before_each_crash_is_still_poison(fleet: F
     for state in "123":
         assert slot.fetch() == "a1"
         assert slot.held
-        message = with_checkpoint(slot.held.message or b"", Checkpoint(state))
-        fleet.store.checkpoint(slot.held.tag, 1, "a1", message)
+        properties = encode_properties({"properties": {}}, Checkpoint(state))
+        fleet.store.checkpoint(slot.held.tag, 1, "a1", properties)
         slot.requeue(RequeueReason.CRASHED, max_deliveries=3)
     assert slot.fetch() is None
     assert fleet.retry_failed_jobs() == 1
+
+
+@pytest.mark.parametrize("options", [QueueOptions(), FAIR], ids=["plain", "fair"])
+def test_a_yield_clears_the_crashes_of_a_job(fleet: Fleet, options):
+    fleet.store.set_queue_options("jobs", options)
+    fleet.publish("a*1")
+    slot, properties = fleet.slot(), encode_properties({"properties": {}}, Checkpoint("1"))
+    for _ in range(3):
+        assert slot.fetch() == "a1"
+        slot.requeue(RequeueReason.CRASHED, max_deliveries=2)
+        assert slot.fetch() == "a1"
+        assert fleet.store.yield_job(slot.pop_tag(), properties)

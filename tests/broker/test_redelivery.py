@@ -39,7 +39,7 @@ def test_a_late_call_of_the_former_holder_leaves_the_new_holder_its_job(fleet: F
     fleet.heartbeat("former")
     assert not SETTLEMENTS[settlement](fleet.store, former.pop_tag())
     assert fleet.fetch() == "."
-    assert fleet.client.hkeys("unacked") == [holder.held.tag.encode()]
+    assert [record.tag for record in fleet.store.find_records(["a1"])] == [holder.held.tag]
     holder.requeue()
     assert fleet.drain() == "a1"
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -10,10 +9,9 @@ import pytest
 from kombu import Connection
 from redis.exceptions import ResponseError
 
-from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.models import QueueSpec, RequeueReason, TaskLimit
 from celery_strategies.settings import LimitRule
-from tests.broker.fleet import FAIR, SETTLEMENTS, Fleet, build_message, get_name
+from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, build_message, get_name
 
 JOBS = (QueueSpec("jobs", (0,)),)
 both_kinds = pytest.mark.parametrize("tenants", [False, True], ids=["plain", "by tenant"])
@@ -30,7 +28,7 @@ def test_a_slot_whose_reply_was_lost_gets_its_message_again(fleet: Fleet) -> Non
     assert second.tag != first.tag
     assert fetch("worker", 1, JOBS, ack=first.tag) == second
     assert fetch("worker", 1, JOBS, ack=second.tag) is None
-    assert not fleet.client.exists("unacked", "unacked_index")
+    assert not fleet.client.exists(KEYS.records, KEYS.messages)
 
 
 def test_a_call_that_comes_late_is_refused(fleet: Fleet) -> None:
@@ -95,24 +93,17 @@ def test_identical_scheduled_messages_are_not_merged(fleet: Fleet) -> None:
     assert fleet.drain() == "same same same"
 
 
-def test_kombu_publishes_and_restores_a_reserved_message(fleet: Fleet) -> None:
-    """A stock worker does this after the visibility timeout."""
-    with Connection(fleet.redis.url, transport_options={"visibility_timeout": 1}) as connection:
+def test_kombu_reads_a_job_that_has_returned_to_its_list(fleet: Fleet) -> None:
+    with Connection(fleet.redis.url) as connection:
         queue = connection.SimpleQueue("jobs")
         queue.put({"n": 1}, headers={"id": "k1"}, priority=0)
         slot = fleet.slot()
         assert slot.fetch() == "k1"
-        assert slot.held
-        fleet.client.zadd("unacked_index", {slot.held.tag.encode(): 1})
-        Broker([connection]).restore_stock_messages(timeout=5)
+        slot.requeue(RequeueReason.CRASHED)
+        assert fleet.count_records() == 0
         received = queue.get(timeout=5)
         assert (received.payload, received.headers["id"]) == ({"n": 1}, "k1")
-        # The slot gets no message, and its ack changes nothing.
-        again = fleet.store.fetch("worker", slot.index, JOBS)
-        assert again
-        assert again.message is None
-        assert fleet.store.fetch("worker", slot.index, JOBS, ack=again.tag) is None
-        assert fleet.client.hlen("unacked") == 1
+        assert received.delivery_info["redelivered"]
         received.ack()
         queue.close()
 
@@ -132,9 +123,9 @@ def test_a_message_acknowledged_early_is_held_until_it_is_done(fleet: Fleet) -> 
     early = fleet.store.fetch("worker", 50, JOBS)
     assert early
     assert get_name(early.message) == "a3"
-    assert fleet.client.exists("unacked_index")  # A fetch never acks the job that it returns.
+    assert not fleet.store.get_reserved_message(early.tag)[1], "a fetch has acked its own job"
     assert [fleet.store.ack_early(early.tag) for _ in range(2)] == [True, True]
-    assert not fleet.client.exists("unacked_index")
+    assert fleet.store.get_reserved_message(early.tag)[1]
     assert fleet.store.fetch("worker", 50, JOBS) == early._replace(message=None)
 
 
@@ -160,7 +151,7 @@ def test_a_settlement_takes_effect_once(fleet: Fleet, settlement: str, tenants: 
     assert SETTLEMENTS[settlement](fleet.store, tag)
     assert not SETTLEMENTS[settlement](fleet.store, tag)
     assert fleet.drain() == REMAINING[settlement]
-    assert fleet.client.xlen("strategies:{jobs}:dead") == (settlement == "failed job")
+    assert len(fleet.read_failed()) == (settlement == "failed job")
 
 
 def test_a_scheduled_message_is_promoted_when_it_is_due(fleet: Fleet, clock) -> None:
@@ -186,10 +177,11 @@ def test_a_message_that_kills_its_processes_becomes_a_failed_job_and_can_be_trie
         assert slot.fetch() == "a1"
         slot.requeue(RequeueReason.CRASHED, 2)
     assert fleet.fetch() == "."
-    [(_, fields)] = fleet.client.xrange("strategies:{jobs}:dead")
-    assert (fields["reason"], fields["priority"]) == ("2 processes died while they ran it", "0")
+    [record] = fleet.store.find_records(["a1"])
+    assert record.fields["failure"]["reason"] == "2 processes died while they ran it"
+    assert record.fields["priority"] == "0"
     assert fleet.retry_failed_jobs() == 1
-    assert not fleet.client.xlen("strategies:{jobs}:dead")
+    assert not fleet.read_failed()
     slot = fleet.slot()
     assert slot.fetch() == "a1"
     slot.requeue(RequeueReason.CRASHED, 2)
@@ -249,15 +241,3 @@ def test_scripts_are_loaded_again_after_a_flush(fleet: Fleet) -> None:
     assert slot.fetch() == "a1"
     fleet.client.script_flush()
     assert slot.fetch() == "a2"
-
-
-def test_unacked_records_have_kombus_format(fleet: Fleet, clock) -> None:
-    fleet.publish("a*1", 'q/"x"')
-    slot = fleet.slot('q/"x"')
-    slot.fetch()
-    assert slot.held
-    raw, exchange, key = json.loads(fleet.client.hget("unacked", slot.held.tag.encode()) or "")
-    assert (raw["headers"]["id"], exchange, key) == ("a1", "", 'q/"x"')
-    # The visibility timeout counts from the end of the worker's lease of 10 seconds.
-    score = fleet.client.zscore("unacked_index", slot.held.tag.encode())
-    assert abs(score - 10 - clock.time()) < 5

@@ -2,49 +2,56 @@
 
 from __future__ import annotations
 
-import time
+import json
 from dataclasses import replace
 
 import pytest
 from kombu import Connection
 
 from celery_strategies.broker.connect import Broker
-from tests.broker.fleet import FAIR, Fleet
+from celery_strategies.broker.constants import SENT_AT_PROPERTY
+from tests.broker.fleet import FAIR, Fleet, build_message
 
 DAY = 86_400
 
 
-@pytest.mark.parametrize(
-    "has_heartbeat", [False, True], ids=["after the fetch", "after a heartbeat"]
-)
-def test_kombu_restores_no_job_before_the_lease_has_expired(fleet: Fleet, has_heartbeat):
-    fleet.heartbeat("worker", stale_after=60)
+def test_kombu_restores_no_job_that_one_of_our_workers_holds(fleet: Fleet):
     fleet.publish("a*1")
     fleet.fetch()
-    if has_heartbeat:
-        fleet.heartbeat("worker", stale_after=60)
     # A negative timeout makes Kombu act as it would that many seconds later.
-    for seconds_later, restored in ((50, 0), (70, 1)):
-        connection = Connection(
-            fleet.redis.url, transport_options={"visibility_timeout": -seconds_later}
-        )
-        Broker([connection]).restore_stock_messages(timeout=5)
-        assert fleet.client.llen("jobs") == restored
+    connection = Connection(fleet.redis.url, transport_options={"visibility_timeout": -DAY})
+    Broker([connection]).restore_stock_messages(timeout=5)
+    assert fleet.client.llen("jobs") == 0
 
 
 @pytest.mark.parametrize("is_retry", [False, True], ids=["eta", "retry in a sequence"])
-def test_a_revoke_is_kept_until_the_last_scheduled_job_is_due(fleet: Fleet, is_retry):
+def test_a_revoke_lasts_as_long_as_its_job_waits(fleet: Fleet, clock, is_retry):
     fleet.store.set_queue_options("jobs", replace(FAIR, ordered=True))
     fleet.publish("a*1")
     fleet.fetch()
-    fleet.slots["a1"].schedule(DAY * 1000, keep_position=is_retry)
-    fleet.store.add_revoked(["a1"], 60, 100, ["jobs"])
-    fleet.store.add_revoked(["a1", "learned later"], 60, 100)
-    assert dict(fleet.client.zrange("strategies:revoked", 0, -1, withscores=True)) == {
-        "learned later": pytest.approx(time.time() + 60, abs=5),
-        "a1": pytest.approx(time.time() + DAY + 60, abs=5),
-    }
+    fleet.slots["a1"].schedule(400 * DAY * 1000, keep_position=is_retry)
+    fleet.store.revoke(["a1"], 60, 100)
     assert fleet.client.ttl("strategies:revoked") == -1
+    clock.advance(400 * DAY + 1)
+    fleet.heartbeat("worker")
+    fleet.store.maintain_queues([])
+    fleet.store.promote_scheduled(["jobs"])
+    assert not fleet.client.exists("strategies:revoked")
+    assert fleet.fetch() == "a1"
+    assert fleet.slots["a1"].held.is_revoked
+
+
+def test_an_expired_revoke_applies_only_to_a_message_that_was_published_before(fleet: Fleet, clock):
+    fleet.store.revoke(["a1"], 60, 100)
+    for _ in range(2):
+        envelope = json.loads(build_message("a1"))
+        envelope["properties"][SENT_AT_PROPERTY] = clock.time()
+        fleet.client.lpush("jobs", json.dumps(envelope))
+        clock.advance(61)
+    fleet.heartbeat("worker")
+    fleet.store.maintain_queues([])
+    slot = fleet.slot()
+    assert [slot.held.is_revoked for _ in iter(slot.fetch, None)] == [True, False]
 
 
 @pytest.mark.parametrize("worker_stops", [False, True], ids=["next fetch", "shutdown"])

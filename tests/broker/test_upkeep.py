@@ -134,10 +134,8 @@ def test_all_reservations_of_a_large_worker_are_refreshed_in_batches(fleet: Flee
     for _ in range(600):
         fleet.slot().start(TaskLimit("crm", LimitRule(600)))
     fleet.client.delete("strategies:running")
-    fleet.client.zunionstore("unacked_index", {"unacked_index": 0})
     corrections = list(fleet.store.refresh_reservations_in_batches("worker"))
     assert sum(corrections) == 600 > 2 * max(corrections)
-    assert not fleet.store.has_stock_reservations()
     assert sum(fleet.store.prune_running_in_batches()) == 0
 
 

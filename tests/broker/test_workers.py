@@ -94,7 +94,7 @@ def test_a_message_acknowledged_early_comes_back_only_if_it_had_not_started(
     stages = {held.tag: JobStage.STARTED if started else JobStage.NOT_STARTED}
     fleet.store.unregister("w", max_deliveries=5, stages=stages)
     assert fleet.drain() == left
-    assert fleet.client.xlen("strategies:{jobs}:dead") == started
+    assert len(fleet.read_failed()) == started
 
 
 def test_a_dead_workers_limits_are_released(fleet: Fleet) -> None:

@@ -64,8 +64,7 @@ MUTATIONS = {
     ),
     "group-blocks-one-priority": Mutation(
         "broker/lua/fair_share/_subqueues.lua",
-        "and constants.PRIORITY_DIGITS or priority",
-        "and priority or priority",
+        "priority = not queues.is_group(options, tenant) and priority or nil",
     ),
     "purge-strands-next-waiter": Mutation(
         "broker/lua/fair_share/_subqueues.lua", "limits.mark_changed(limit_id)"
@@ -108,9 +107,36 @@ MUTATIONS = {
         "release(limit_id, reservation, not started and",
         "release(limit_id, reservation, false and",
     ),
-    "due-job-joins-backlog": Mutation("broker/lua/fair_share/_classifier.lua", "due = true, "),
-    "scan-miscounts-backlog": Mutation(
-        "broker/lua/admin/rewind_scan.lua", "subqueues.adjust_size(queue, -moved)"
+    "due-job-joins-backlog": Mutation(
+        "broker/lua/fair_share/_classifier.lua", "due = not is_ordered, "
+    ),
+    "edit-miscounts-backlog": Mutation(
+        "broker/lua/fair_share/_subqueues.lua",
+        "subqueues.adjust_size(job.queue, -count, job.priority, job.subqueue)",
+    ),
+    "repeated-id-is-not-listed": Mutation(
+        "broker/lua/core/_jobs.lua", "call('ZADD', keys.repeats, '0', job.ref)"
+    ),
+    "message-outlives-its-record": Mutation(
+        "broker/lua/core/_jobs.lua", "call('HDEL', keys.messages, ref)"
+    ),
+    "tenant-index-keeps-due-job": Mutation(
+        "broker/lua/core/_jobs.lua",
+        "call('ZREM', keys.by_tenant(job.queue), get_tenant_member(job))",
+    ),
+    "revoke-marks-no-record": Mutation("broker/lua/core/revoke.lua", "jobs.save(job)"),
+    "sidecar-overlooks-outbox": Mutation("broker/store/queues.py", "if has_outbox:", "if False:"),
+    "returned-job-loses-its-changes": Mutation(
+        "broker/lua/fair_share/_subqueues.lua", " or jobs.has_changes(job)"
+    ),
+    "succeeded-jobs-pile-up": Mutation(
+        "broker/lua/failed/_finished.lua", "'succeeded', info.keep_succeeded", "'succeeded'"
+    ),
+    "unadopt-reverses-order": Mutation(
+        "broker/lua/admin/unadopt.lua", "return_to_kombu(job, true)", "return_to_kombu(job)"
+    ),
+    "stopping-worker-strands-job": Mutation(
+        "broker/lua/admin/rollback.lua", "call('HSET', keys.state(queue), 'rolled_back', 1)"
     ),
     "failed-job-keeps-unique-key": Mutation(
         "broker/lua/failed/_failed_jobs.lua", "unique.finish(reservation, true)"
@@ -143,7 +169,8 @@ MUTATIONS = {
     ),
     "failure-stops-no-sequence": Mutation(
         "broker/lua/failed/_failed_jobs.lua",
-        "subqueues.stop_sequence(queue, record.priority, record.stops, entry_id)",
+        "if failure.stops then",
+        "if false then",
     ),
     "slot-skips-early-ack": Mutation(
         "execution/delivery.py",

@@ -1,0 +1,77 @@
+"""Cases of records and the outbox that the model test rarely draws."""
+
+from __future__ import annotations
+
+import json
+
+from celery_strategies.broker.models import QueueOptions, RequeueReason
+from celery_strategies.broker.operations.editing import adopt, unadopt
+from tests.broker.fleet import KEYS, Fleet, build_message
+
+
+def test_a_revoke_that_arrives_while_a_job_returns_to_kombus_list_is_kept(fleet: Fleet, monkeypatch):
+    fleet.publish("a*1")
+    fleet.fetch()
+    store, read_records = fleet.store, fleet.store.read_records
+
+    def read_and_revoke(references):
+        records = list(read_records(references))
+        store.revoke(["a1"], 60, 100)
+        return records
+
+    monkeypatch.setattr(store, "read_records", read_and_revoke)
+    fleet.slots["a1"].requeue(RequeueReason.CRASHED)
+    [message] = fleet.client.lrange("jobs", 0, -1)
+    assert json.loads(message)["headers"].get("expires", "").startswith("2000")
+
+
+def test_a_second_caller_does_not_return_a_job_again(fleet: Fleet, monkeypatch):
+    fleet.publish("a*1")
+    fleet.fetch()
+    store, read_records = fleet.store, fleet.store.read_records
+
+    def read_and_be_overtaken(references):
+        records = list(read_records(references))
+        monkeypatch.setattr(store, "read_records", read_records)
+        store.return_jobs()
+        assert fleet.fetch() == "a1"
+        return records
+
+    monkeypatch.setattr(store, "read_records", read_and_be_overtaken)
+    fleet.slots["a1"].requeue(RequeueReason.CRASHED)
+    assert fleet.drain() == ""
+    assert [record.state.value for record in store.find_records(["a1"])] == ["running"]
+
+
+def test_a_debounced_job_returns_to_kombus_list_with_its_latest_call(fleet: Fleet):
+    fleet.debounce("first")
+    fleet.store.promote_scheduled(["jobs"])
+    assert fleet.fetch() == "first"
+    fleet.debounce("latest")
+    assert fleet.store.rollback("jobs") == 0
+    fleet.slots["first"].requeue()
+    assert fleet.client.llen("jobs") == 1
+    assert fleet.drain() == "latest"
+
+
+def test_an_ordered_queue_keeps_its_order_if_an_operator_dies_while_returning_jobs(
+    fleet: Fleet, monkeypatch
+):
+    fleet.store.set_queue_options("jobs", QueueOptions(single_active=True))
+    fleet.publish("a*3")
+    adopt(fleet.store, "jobs", 0, 3)
+    fleet.store.revoke(["a2"], 60, 100)
+    monkeypatch.setattr(fleet.store, "return_jobs", lambda: None)
+    unadopt(fleet.store, "jobs", 0)
+    assert fleet.drain() == "a1 a2 a3"
+
+
+def test_scheduled_jobs_with_the_same_id_each_run_once_and_leave_nothing(fleet: Fleet):
+    fleet.client.lpush("jobs", *[build_message("same")] * 3)
+    for slot in [fleet.slot() for _ in range(3)]:
+        slot.fetch()
+        slot.schedule(-1)
+    assert len(list(fleet.store.find_records(["same"]))) == 3
+    fleet.store.promote_scheduled(["jobs"])
+    assert fleet.drain() == "same same same"
+    assert not fleet.client.exists(KEYS.records, KEYS.messages, KEYS.root + "repeats")
