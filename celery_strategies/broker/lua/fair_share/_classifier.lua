@@ -161,7 +161,10 @@ function classifier.enqueue_due(job, for_kombu)
   local tenant, weight = messages.read_headers(envelope, options)
   local is_ordered, is_plain = queues.keeps_order(options, tenant), not options.tenant_header
   local size = is_plain and tonumber(call('HGET', keys.state(queue), 'size'))
-  if for_kombu or job.for_kombu or is_plain and is_ordered or size and require('stock').needs_backlog(queue, size) then
+  local list = keys.kombu_list(queue, job.priority)
+  -- Earlier jobs of an ordered sequence may be in Kombu's list, or on their way there.
+  local must_follow = is_ordered and (is_plain or redis.call('EXISTS', list, keys.outbox) > 0)
+  if for_kombu or job.for_kombu or must_follow or size and require('stock').needs_backlog(queue, size) then
     subqueues.return_to_kombu(job)
   else
     budget.spend(message)
