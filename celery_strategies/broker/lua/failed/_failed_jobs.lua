@@ -91,7 +91,8 @@ function failed_jobs.add(reservation, job, failure, stats_entry)
   if failure.cause == models.FailureCause.REPORTED then
     failed_jobs.keep(job, true)
   else
-    call('ZADD', keys.unreported(queue), 0, job.ref)
+    -- The score is when the job may be claimed. This one has passed on any clock, and keeps the order of the failures.
+    call('ZADD', keys.unreported(queue), clock.now_us - 2 ^ 53, job.ref)
     finished.trim(queue)
   end
 end
