@@ -12,6 +12,7 @@ from typing import Any
 
 from kombu import Connection
 
+from celery_strategies.admin.messages import rewrite_message
 from celery_strategies.broker.constants import UNIQUE_FIELD
 from celery_strategies.broker.keys import Keys
 from celery_strategies.broker.models import (
@@ -227,7 +228,12 @@ class Fleet:
     def retry_failed_jobs(self, queue: str = "jobs") -> int:
         """Move all failed jobs to the back of their queue, and return their number."""
         return self.apply(
-            Edit(job, job.record.message, queue, int(job.record.fields["priority"]))
+            Edit(
+                job,
+                rewrite_message(job.raw, has_failed=True),
+                queue,
+                int(job.record.fields["priority"]),
+            )
             for job in self.read_failed(queue)
             if job.record
         )

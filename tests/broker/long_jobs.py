@@ -63,7 +63,7 @@ class LongJobSimulation(Simulation):
 
     def reach_checkpoint(self, worker: Worker, slot: int) -> None:
         """Save a running job's next state, check the verdict, and act on it. The job may be slow to stop."""
-        delivery, save = worker.deliveries[slot], self._prepare_save(worker.deliveries[slot])
+        save = self._prepare_save(worker.deliveries[slot])
         if self.chance(0.15):
             return
         competition = None
@@ -153,7 +153,11 @@ class LongJobSimulation(Simulation):
         self.store.loses_next_reply = self.chance(0.2)
         self.store.revoke([task_id], REVOKE_TTL, 1000)
         recorded = {get_name(each.message) for each in self.store.find_records([task_id])}
-        if task_id not in self.model.revoked and recorded >= {job.name for job in jobs} and self.chance(0.6):
+        if (
+            task_id not in self.model.revoked
+            and recorded >= {job.name for job in jobs}
+            and self.chance(0.6)
+        ):
             self.store.connection.execute("ZREM", keys.revoked, task_id)
         else:
             self.model.revoked.add(task_id)
@@ -177,7 +181,9 @@ class LongJobSimulation(Simulation):
         latest = Checkpoint(job.saved_state, run_time=1)
         due_at = {DUE_AT_PROPERTY: number}
         envelope = json.loads(delivery.reservation.message or b"")
-        return partial(self.store.yield_job, properties=encode_properties(envelope, latest, **due_at))
+        return partial(
+            self.store.yield_job, properties=encode_properties(envelope, latest, **due_at)
+        )
 
     def _requeue_yielded(self, job: Job, *, is_ordered: bool) -> None:
         """Make a job the first of its tenant. It holds up its sequence, and keeps its permits."""

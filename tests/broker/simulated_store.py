@@ -77,7 +77,8 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     end
     local priority, tenant, limit = part:match('^jobs:(%d):(.-)(' .. ARGV[3] .. '.*)$')
     if limit then
-      expected[root .. '{' .. queue .. '}:by_tenant ' .. tenant .. '\0throttled\0' .. priority .. tenant .. limit] = true
+      local member = tenant .. '\0throttled\0' .. priority .. tenant .. limit
+      expected[root .. '{' .. queue .. '}:by_tenant ' .. member] = true
     end
   elseif name:find('^worker:') then
     for _, field in ipairs(redis.call('HKEYS', key)) do
@@ -199,6 +200,8 @@ class SimulatedStore(OperatorStore):
     def take_snapshot(self) -> Snapshot:
         """Read Redis, and check that records, references and indexes agree."""
         arguments = (self.keys.prefix, self.keys.root, ID_SEPARATOR)
-        problems, *fields = json.loads(self.connection.execute("EVAL", SNAPSHOT_SCRIPT, 0, *arguments))
+        problems, *fields = json.loads(
+            self.connection.execute("EVAL", SNAPSHOT_SCRIPT, 0, *arguments)
+        )
         assert not problems, f"the records are inconsistent: {problems}"
         return Snapshot(*fields)

@@ -156,7 +156,12 @@ class Simulation:
             message["headers"]["eta"] = eta.isoformat()
         self.plans.add_headers(job, message["headers"])
         self.log(
-            "publish", job, job.id, job.concurrency, job.claim, *(limit.name for limit in job.limits)
+            "publish",
+            job,
+            job.id,
+            job.concurrency,
+            job.claim,
+            *(limit.name for limit in job.limits),
         )
         self.seen_weights[job.queue, job.tenant_header].add(job.weight or 1)
         if job.claim:
@@ -172,7 +177,9 @@ class Simulation:
         holder = model.get_holders().get(claim.key)
         is_debounced = claim.mode == "debounce" and not job.is_retry
         is_duplicate = holder and not job.is_retry and not holder.is_revoked
-        message["headers"].update(call=number, argsrepr=(holder if holder and is_duplicate else job).name)
+        message["headers"].update(
+            call=number, argsrepr=(holder if holder and is_duplicate else job).name
+        )
         message[UNIQUE_FIELD] = claim._replace(token=f"{number:x}").encode()
         call = UniqueCall(
             json.dumps(message), claim.key, f"{number:x}", claim.mode, "retry" if job.is_retry else "call",
@@ -610,7 +617,10 @@ class Simulation:
     def follow_outbox(self) -> None:
         """Note the jobs that a caller has left in the outbox. None may be one whose sequence could go on meanwhile."""
         for name, key in self.store.take_snapshot().messages:
-            if key == self.store.keys.outbox and (job := self.model.jobs[name]).state is State.QUEUED:
+            if (
+                key == self.store.keys.outbox
+                and (job := self.model.jobs[name]).state is State.QUEUED
+            ):
                 self.log("left in the outbox", job)
                 assert job.is_migrated or not self.model.is_ordered(job), f"{job} can be overtaken"
                 job.state = State.OUTBOX
@@ -664,7 +674,10 @@ class Simulation:
         self.send_heartbeats()
         delay_ms = self.store.promote_scheduled(self.model.options)
         assert not self.model.select(State.OUTBOX), "the sidecar has left jobs in the outbox"
+        had_scheduled = bool(self.model.select(State.SCHEDULED))
         self.model.promote_scheduled()
+        if had_scheduled:
+            self.follow_kombu_lists(self.store.take_snapshot())
         for job in self.model.select(State.SCHEDULED):
             assert delay_ms is not None, f"{job} will not be promoted"
             assert self.model.now + delay_ms <= job.due_at + 1, f"{job} will be promoted late"
@@ -777,7 +790,9 @@ class Simulation:
         )
         assert snapshot.running == dict(running), f"running {snapshot.running}, not {running}"
         holders = {key: job.id for key, job in self.model.get_holders().items()}
-        assert snapshot.holders == holders, f"the keys are held by {snapshot.holders}, not {holders}"
+        assert snapshot.holders == holders, (
+            f"the keys are held by {snapshot.holders}, not {holders}"
+        )
         self._read_default_rules(snapshot)
         self.read_head_starts()
         self.plans.check(snapshot)
@@ -791,7 +806,10 @@ class Simulation:
         messages = snapshot.messages
         for queue in self.model.options:
             key = self.store.keys.job_set(queue, RecordState.SUCCEEDED)
-            kept, expected = [name for name, at in messages if at == key], self.model.succeeded[queue]
+            kept, expected = (
+                [name for name, at in messages if at == key],
+                self.model.succeeded[queue],
+            )
             assert kept == expected, f"{queue} keeps {kept}, not {expected}"
             messages = [each for each in messages if each[1] != key]
         return snapshot._replace(messages=messages)

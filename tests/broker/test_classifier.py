@@ -75,7 +75,7 @@ def test_a_batch_is_bounded_and_takes_one_push_for_each_tenant(fleet: Fleet):
     )
     fleet.client.config_resetstat()
     assert classify_all(fleet) == [250] * 12
-    assert fleet.client.info("commandstats")["cmdstat_zadd"]["calls"] == 12
+    assert fleet.client.info("commandstats")["cmdstat_zadd"]["calls"] == 12 + 2  # Index, marker.
 
     fleet.client.lpush("jobs", *(build(n, {"fair_key": f"tenant {n}"}) for n in range(300)))
     assert classify_all(fleet) == [250, 50]

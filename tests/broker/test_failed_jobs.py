@@ -63,7 +63,7 @@ def test_the_number_is_capped(fleet: Fleet):
 
 
 def test_the_bytes_are_capped_and_freed_by_a_retry(fleet: Fleet):
-    fleet.store.set_retention(Retention(max_bytes=9000), [])
+    fleet.store.set_retention(Retention(max_bytes=8000), [])
     fail(fleet, "a*3", "x" * 1000)
     assert get_kept(fleet) == ("a2 a3", 1)
     fail(fleet, "b*1", "x" * 10_000)
@@ -212,7 +212,9 @@ def test_the_broadcast_copies_of_a_departed_worker_stay_within_the_retention(
     assert fleet.all_keys() == {"test clock"}
 
 
-@pytest.mark.parametrize("lost", ["kept_bytes:evictable", "{jobs}:evictable", "{jobs}:failed", "records"])
+@pytest.mark.parametrize(
+    "lost", ["kept_bytes:evictable", "{jobs}:evictable", "{jobs}:failed", "records"]
+)
 def test_the_budget_recovers_from_a_key_that_was_deleted(fleet: Fleet, lost):
     fleet.store.set_retention(Retention(max_bytes=50_000), [])
     fail(fleet, "a*3", "x" * 10_000)

@@ -106,7 +106,8 @@ def debounce(fleet: Fleet, name: str, retried: str | None = None) -> None:
 def start(slot: Slot) -> str | None:
     """Fetch and start a debounced job. Return the id of the job that supersedes it, if any."""
     slot.fetch()
-    assert (reply := slot.store.start_unique(slot.held.tag))
+    reply = slot.store.start_unique(slot.held.tag)
+    assert reply
     return None if reply is True else reply
 
 

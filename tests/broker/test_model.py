@@ -442,7 +442,9 @@ class RandomRun(LongJobSimulation):
 
     def read_set(self, queue: str, state: RecordState) -> list[StoredJob]:
         """Return a queue's scheduled or failed jobs, the latest first."""
-        return [job for batch in MessageReader(self.store).iter_set(queue, state, None) for job in batch]
+        return [
+            job for batch in MessageReader(self.store).iter_set(queue, state, None) for job in batch
+        ]
 
     def read_queued(self, queue: str) -> list[StoredJob]:
         """Return the jobs in a queue's subqueues and in Kombu's lists, and check that none is missed."""
@@ -450,7 +452,9 @@ class RandomRun(LongJobSimulation):
         lists += queries.get_kombu_lists(self.store, queue, PRIORITIES)
         found = [job for each in lists for batch in reader.iter_list(queue, each) for job in batch]
         expected = sorted(job.name for job in self.model.select(State.QUEUED, queue))
-        assert sorted(get_name(each.raw) for each in found) == expected, "the reader has missed jobs"
+        assert sorted(get_name(each.raw) for each in found) == expected, (
+            "the reader has missed jobs"
+        )
         return found
 
     def adopt_or_unadopt(self) -> None:
@@ -492,7 +496,12 @@ class RandomRun(LongJobSimulation):
             self.seen_weights[destination, job.tenant_header].add(job.weight or 1)
             job.queue, job.is_migrated = destination, job.is_migrated or job.is_retry
             self.model.publish(job)
-            if job.claim and job.claim.mode == "debounce" and job.debounced_until and job in self.model.get_holders().values():
+            if (
+                job.claim
+                and job.claim.mode == "debounce"
+                and job.debounced_until
+                and job in self.model.get_holders().values()
+            ):
                 job.is_migrated = True  # It has the tenant that it had in its former queue.
                 self.model.schedule(job, int(job.debounced_until))
         self.store.return_jobs()
@@ -580,7 +589,9 @@ class RandomRun(LongJobSimulation):
             else:
                 self.stop(worker)
         options = model.options[queue]
-        model.options[queue] = QueueOptions(ordered=options.ordered, single_active=options.single_active)
+        model.options[queue] = QueueOptions(
+            ordered=options.ordered, single_active=options.single_active
+        )
         model.slots = 0
         self.store.set_queue_options(queue, model.options[queue])
         while self.store.rollback(queue, self.random.randint(1, 5)):

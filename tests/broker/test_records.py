@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 from celery_strategies.broker.models import QueueOptions, RequeueReason
 from celery_strategies.broker.operations.editing import adopt, unadopt
-from tests.broker.fleet import KEYS, Fleet, build_message
+from tests.broker.fleet import FAIR, KEYS, Fleet, build_message
 
 
-def test_a_revoke_that_arrives_while_a_job_returns_to_kombus_list_is_kept(fleet: Fleet, monkeypatch):
+def test_a_revoke_that_arrives_while_a_job_returns_to_kombus_list_is_kept(
+    fleet: Fleet, monkeypatch
+):
     fleet.publish("a*1")
     fleet.fetch()
     store, read_records = fleet.store, fleet.store.read_records
@@ -75,3 +78,11 @@ def test_scheduled_jobs_with_the_same_id_each_run_once_and_leave_nothing(fleet: 
     fleet.store.promote_scheduled(["jobs"])
     assert fleet.drain() == "same same same"
     assert not fleet.client.exists(KEYS.records, KEYS.messages, KEYS.root + "repeats")
+
+
+def test_a_due_job_does_not_overtake_a_job_of_its_group_that_has_no_record_yet(fleet: Fleet):
+    fleet.store.set_queue_options("jobs", replace(FAIR, ordered=True))
+    fleet.publish("a*1")
+    fleet.debounce("later")
+    fleet.store.promote_scheduled(["jobs"])
+    assert fleet.drain() == "a1 later"
