@@ -16,7 +16,7 @@ from celery.utils.functional import chunks
 
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.jobs.operation import MAX_ATTEMPTS, Operation, ProgressCallback
-from celery_strategies.admin.jobs.search import StoreSearch
+from celery_strategies.admin.jobs.search import Search, StoreSearch
 from celery_strategies.admin.jobs.workflows import find_later_steps
 from celery_strategies.admin.models import CancelResult, Job, JobSelector
 from celery_strategies.admin.snapshot import UNFINISHED_STATES, JobState
@@ -92,7 +92,11 @@ class Cancellation:
             listed += [job for job in batch if not job.stored.record]
         # A stock worker may take a job from Kombu's list first, and does not read the revokes in Redis.
         self._broadcast(job.id for job in listed if job.stored.job_list)
-        self._remove_waiting(listed)
+        if moved := self._remove_waiting(
+            listed
+        ):  # An operator may have put them into another list.
+            selector = self._select_again(moved, UNFINISHED_STATES)
+            self._remove_waiting(list(Search(self._app, self._store, selector)))
         for left in chunks(iter(task_ids), BATCH_SIZE):
             for _ in range(MAX_ATTEMPTS):
                 if not (left := self._remove_waiting(self._read_records(left))):
@@ -122,16 +126,17 @@ class Cancellation:
         for task_id in later:
             self._app.backend.store_result(task_id, TaskRevokedError("cancelled"), REVOKED)
 
+    def _select_again(self, task_ids: Collection[str], states: Collection[JobState]) -> JobSelector:
+        """Return a selector for some of the jobs, in any queue."""
+        selector, tenant = JobSelector(ids=task_ids, states=states), self._selector.tenant
+        return selector.replace(tenant=tenant) if tenant else selector
+
     def _search_again(
-        self, task_ids: Collection[str], states: Iterable[JobState]
+        self, task_ids: Collection[str], states: Collection[JobState]
     ) -> list[StoreSearch]:
         """Return a new search for some jobs in each partition."""
-        selector = JobSelector(ids=task_ids, states=list(states))
-        if self._selector.tenant:
-            selector = selector.replace(tenant=self._selector.tenant)
-        return [
-            StoreSearch(self._app, each.store, selector, math.inf) for each in self._search.parts
-        ]
+        selector, parts = self._select_again(task_ids, states), self._search.parts
+        return [StoreSearch(self._app, each.store, selector, math.inf) for each in parts]
 
     def _read_records(self, task_ids: Sequence[str]) -> list[Job]:
         """Return the unfinished jobs with these ids that have a record."""

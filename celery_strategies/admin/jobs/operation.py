@@ -9,15 +9,16 @@ from itertools import chain
 from typing import TypeAlias
 
 from celery import Celery
+from celery.utils.functional import chunks
 
-from celery_strategies.admin.jobs.search import Search, StoreSearch
+from celery_strategies.admin.jobs.search import SUBQUEUES_PER_READ, Search, StoreSearch
 from celery_strategies.admin.models import Job, JobSelector, OperationResult
 from celery_strategies.admin.snapshot import FINISHED_STATES, QUEUED_STATES, JobState
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.broker.operations.editing import Edit, adopt, apply_edits, unadopt
-from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH
+from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH, get_subqueue_index
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
 
@@ -125,6 +126,16 @@ class Operation:
                 # Without consumers, nobody else would take what a killed operation has adopted.
                 if queue in part.adopted or not part.has_consumers(queue):
                     unadopt(part.store, queue)
+                self._end_holds(part, queue)
+
+    def _end_holds(self, part: StoreSearch, queue: str) -> None:
+        """Let the ordered sequences go on whose first job this operation has removed, or a killed one."""
+        options, tenant = part.get_options(queue), self.search.selector.tenant
+        if options.ordered or options.single_active:
+            index = get_subqueue_index(part.store, queue, [tenant, None] if tenant else ())
+            throttled = ((each.priority, each.subqueue) for each in index if each.throttled_by)
+            for batch in chunks(throttled, SUBQUEUES_PER_READ):
+                part.store.reindex_subqueues(queue, batch)
 
     def _get_result(self) -> OperationResult:
         """Return the counts so far."""
@@ -172,21 +183,14 @@ class Operation:
 
     def _edit_queue(self, part: StoreSearch, queue: str) -> None:
         """Change the selected jobs of a queue that are queued or scheduled, each tenant's in their order."""
-        options, blockers = part.get_options(queue), []
-        for batch in part.iter_waiting(queue):
+        options = part.get_options(queue)
+        for batch in chain(part.iter_waiting(queue), part.iter_set_aside(queue)):
             edits = self._plan(batch)
             job_list = batch[0].stored.job_list if edits else None
-            is_first = (
-                job_list and job_list.throttled_by and (options.ordered or options.single_active)
-            )
-            # Deleting the job that blocks an ordered sequence would let workers take the jobs behind it.
-            if is_first and edits[0][1].replacement is None:
-                blockers += edits
-            else:
-                self._apply(edits)
-        self._apply(blockers)
-        for batch in part.iter_set_aside(queue):
-            self._apply(self._plan(batch))
+            # Without the job that blocks an ordered sequence, workers would take the jobs behind it.
+            if job_list and job_list.throttled_by and (options.ordered or options.single_active):
+                edits = [(job, edit._replace(holds=True)) for job, edit in edits]
+            self._apply(edits)
 
     def _plan(self, jobs: Iterable[Job]) -> list[tuple[Job, Edit]]:
         """Return the edits for some jobs, and note those that are skipped."""

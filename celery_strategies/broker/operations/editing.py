@@ -30,6 +30,8 @@ class Edit(NamedTuple):
     #: The queue at whose back the replacement goes. None treats it as a job of the same queue that has come due.
     queue: str | None = None
     priority: int = 0
+    #: Let a throttled job's ordered sequence wait as if the job were still there, or until ``reindex_subqueues``.
+    holds: bool = False
 
     def encode(self) -> tuple[Argument | None, ...]:
         """Return the job's arguments for ``edit_jobs.lua``."""
@@ -40,7 +42,7 @@ class Edit(NamedTuple):
             source = None, record.reference, seen
         else:
             source = job.job_list and job.job_list.priority, None, job.raw
-        return job.queue, *source, self.replacement, self.queue, self.priority
+        return job.queue, *source, self.replacement, self.queue, self.priority, int(self.holds)
 
 
 def apply_edits(store: Store, edits: Iterable[Edit]) -> Iterator[list[bool]]:

@@ -1,7 +1,8 @@
 -- Remove jobs, and enqueue their replacements. A job that has changed since the caller read it is skipped.
 -- ARGV: prefix, then for each job (see Edit in editing.py): queue, priority, reference (empty for a job in Kombu's
 --   list), what the caller has seen (the record's state or digest, or else the message), replacement (empty to delete),
---   destination queue (empty to run the job now), destination priority
+--   destination queue (empty to run the job now), destination priority, 1 to leave an emptied subqueue in
+--   the index
 -- Returns: for each job, 1 if it was removed, else 0
 -- Safe to repeat: the second call finds none of the jobs.
 local classifier = require('classifier')
@@ -18,7 +19,7 @@ local unique = require('unique')
 
 local call = commands.call
 
-local ARGUMENTS_PER_JOB = 7
+local ARGUMENTS_PER_JOB = 8
 
 -- Take a job from its place, and return its record, or nil if it has changed. The second result is true if the job had
 -- stopped its ordered sequence.
@@ -76,7 +77,8 @@ end
 
 local results = {}
 for i = 2, #ARGV, ARGUMENTS_PER_JOB do
-  local queue, priority, ref, seen, replacement, destination, new_priority = unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)
+  local queue, priority, ref, seen, replacement, destination, new_priority, holds =
+    unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)
   local job, has_stopped = take(queue, priority, ref, seen)
   results[#results + 1] = job and 1 or 0
   if job then
@@ -87,7 +89,7 @@ for i = 2, #ARGV, ARGUMENTS_PER_JOB do
     else
       replace(job, has_stopped, replacement, destination, new_priority)
     end
-    if job.state == models.RecordState.QUEUED then
+    if job.state == models.RecordState.QUEUED and holds ~= '1' then
       subqueues.unlist_if_empty(job.queue, job.priority, job.subqueue)
     end
   end

@@ -1,4 +1,5 @@
 -- Restore the index entries of non-empty subqueues, which no fetch finds after the index was deleted from outside.
+-- Remove those of empty subqueues, which edit_jobs.lua may leave.
 -- ARGV: prefix, queue, dry run (0 or 1), then pairs: priority, subqueue
 -- Returns: the number of these subqueues that were missing from the index
 -- Safe to repeat: indexed subqueues are skipped.
@@ -18,6 +19,8 @@ for i = 4, #ARGV, 2 do
     if write then
       subqueues.register(queue, priority, subqueue)
     end
+  elseif write then
+    subqueues.unlist_if_empty(queue, priority, subqueue)
   end
 end
 limits.finish()
