@@ -20,6 +20,7 @@ from celery_strategies.broker.models import (
     RaisedError,
     TaskLimit,
 )
+from celery_strategies.broker.operations.editing import Edit, apply_edits
 from celery_strategies.errors import StrategiesError
 from celery_strategies.settings import LimitRule
 
@@ -88,7 +89,13 @@ def drain(worker):
     return " ".join(ids)
 
 
-def test_a_job_is_listed_in_the_state_in_which_it_is_counted(app, store, find, every_state):
+def test_a_job_is_listed_in_the_state_in_which_it_is_counted(
+    app, store, find, every_state, publish, make_worker
+):
+    publish("succeeded", tenant="bolt", priority=0)
+    Client(app).pause(queue="jobs", tenant="acme")
+    make_worker(strategies_keep_succeeded=1).drain()
+    Client(app).resume(queue="jobs", tenant="acme")
     counts = collect_snapshot(app, store).get_queue("jobs").counts
     assert [(find(states=[state]), counts[state]) for state in JobState] == [
         (state.value, 1) for state in JobState
@@ -307,6 +314,19 @@ def test_no_job_of_a_blocked_sequence_starts_while_it_is_moved(
     assert (set(started), find(queue="other")) == ({""}, names)
     publish("new", tenant="acme")
     assert drain(web1) == "new"
+
+
+def test_a_sequence_goes_on_once_an_edit_that_was_killed_has_been_repeated(
+    jobs, store, publish, fake_worker
+):
+    store.set_queue_options("jobs", replace(FAIR, ordered=True))
+    publish("first second", tenant="acme")
+    web1 = fake_worker()
+    store.schedule(web1.fetch().tag, time.time() + 600, Placement.KEEP_POSITION)
+    assert list(apply_edits(store, [Edit(jobs.get_job("first").stored, holds=True)])) == [[True]]
+    assert drain(web1) == ""
+    jobs.delete(JobSelector(arguments="first"))
+    assert drain(web1) == "second"
 
 
 def test_a_job_of_protocol_1_cannot_be_run_now(app, jobs, store, publish, fake_worker):

@@ -130,12 +130,21 @@ def test_a_worker_for_a_queue_without_one(make_worker, send, log, remedy):
     assert log.read() == ["a"]
 
 
+def test_a_rollback_for_a_dead_worker(clock, redis, fake_worker, send, command, remedy):
+    send("a")
+    fake_worker().fetch()
+    clock.advance(200)
+    with remedy("for stock workers run `celery strategies rollback`"):
+        command("rollback")
+    assert redis.client.llen("jobs") == 1
+
+
 def test_a_live_worker_for_a_dead_one(clock, fake_worker, make_worker, send, log, remedy):
     send("a")
     dead = fake_worker()
     dead.fetch()
     clock.advance(200)
-    with remedy("any live worker"):
+    with remedy("start a worker with -P strategies, or"):
         make_worker().run_for(clock, 30)
     assert log.read() == ["a"]
 

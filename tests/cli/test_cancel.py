@@ -20,7 +20,7 @@ from celery_strategies.broker.models import (
     RaisedError,
 )
 from celery_strategies.broker.operations.audit import iter_audit_log
-from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH
+from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH, get_time
 from celery_strategies.cluster.control import REVOKE_RETENTION
 from tests.support import signing
 from tests.support.client import cancel_job
@@ -184,32 +184,37 @@ def test_a_message_that_is_not_a_task_is_skipped(app, command, get_revoked):
     assert get_revoked() == []
 
 
-def test_a_cancel_outlasts_the_eta_of_a_job_that_a_slot_is_scheduling(redis, command, start):
-    start("a", countdown=86_400)
+def test_a_cancel_outlasts_the_eta_of_a_job_that_a_slot_is_scheduling(
+    clock, command, start, store, make_worker, log
+):
+    reservation = start("a", countdown=86_400)
     command("jobs cancel a -f")
-    assert redis.client.zcount("strategies:revoked", redis.client.time()[0] + 86_400, "inf")
+    store.schedule(reservation.tag, get_time(store) + 86_400)
+    clock.advance(86_401)
+    make_worker().drain()
+    assert (log.read(), command("jobs list")) == ([], "No job matches.\n")
 
 
-def test_no_running_job_is_reported_as_cancelled_unless_redis_keeps_its_revoke(
+def test_a_running_job_is_cancelled_although_redis_keeps_no_more_revokes(
     command, start, store, queues, get_revoked, monkeypatch
 ):
     monkeypatch.setattr(cancel, "REVOKE_RETENTION", (REVOKE_RETENTION[0], 2))
     start("a")
     store.revoke(["x", "y"], 10**6, 2)
-    assert "1 job skipped: Redis has too many revokes" in command("jobs cancel a -f", 1)
-    assert not cancel_job(queues, "a")
+    assert command("jobs cancel a -f").startswith("1 job cancelled\n")
+    assert queues.get_job("a").is_revoked
     assert get_revoked() == ["x", "y"]
 
 
 def test_more_jobs_can_be_cancelled_than_redis_keeps_revokes(
-    redis, command, send, start, get_revoked, monkeypatch
+    redis, command, send, start, queues, monkeypatch
 ):
     monkeypatch.setattr(cancel, "REVOKE_RETENTION", (REVOKE_RETENTION[0], 2))
     start("a")
     for name in "bcde":
         send(name, task_id=name)
     assert "5 jobs cancelled" in command("jobs cancel -f")
-    assert ("a" in get_revoked(), redis.client.llen("jobs")) == (True, 0)
+    assert (queues.get_job("a").is_revoked, redis.client.llen("jobs")) == (True, 0)
 
 
 @pytest.mark.parametrize("place", ["new", "classified", "paused", "scheduled", "ordered retry"])

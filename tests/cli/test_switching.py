@@ -112,9 +112,9 @@ def test_a_rollback_names_the_stopping_workers_that_still_run_jobs(
     assert log.wait(2) == ["a", "a"]
 
 
-@pytest.mark.parametrize("line", ["status", "doctor"])
+@pytest.mark.parametrize(("line", "exit_code"), [("status", 0), ("doctor", 1)])
 def test_the_jobs_of_the_last_dead_worker_point_to_rollback(
-    send, fake_worker, command, monkeypatch, line
+    send, fake_worker, command, monkeypatch, line, exit_code
 ):
     monkeypatch.setattr(doctor, "poll_stock_workers", lambda *_: {})
     send("a")
@@ -123,4 +123,4 @@ def test_the_jobs_of_the_last_dead_worker_point_to_rollback(
     dead.expire_lease()
     assert "strategies rollback" not in command(line)
     alive.store.unregister("alive")
-    assert "for stock workers run `celery strategies rollback`" in command(line)
+    assert "for stock workers run `celery strategies rollback`" in command(line, exit_code)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import html
 import re
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -178,7 +178,10 @@ def test_a_cancel_offers_termination_where_the_pool_allows_it(
     assert client.post(in_prefork).startswith("1 job cancelled 1 running job will stop at the next")
     assert not app.control.revoke.called
     assert "not terminated: still running" in client.post(in_prefork, terminate="on")
-    app.control.revoke.assert_called_once_with(["b"], terminate=True)
+    assert app.control.revoke.mock_calls == [
+        call(["b"], terminate=True),
+        call(["b"], terminate=True, signal="SIGKILL"),
+    ]
 
 
 def test_a_retry_can_start_over(client, store, send, fail_next):
