@@ -283,12 +283,12 @@ def test_a_search_gives_up_after_its_timeout(app, store, publish):
         Client(app).get_job(job, timeout=0)
 
 
-def test_a_stopping_worker_is_no_consumer_but_prevents_a_rollback(
+def test_a_stopping_worker_is_no_consumer_and_allows_a_rollback(
     command, publish, reasons, fake_worker
 ):
     job = publish("a")
     fake_worker("old", stopping=True, consumer_priority=1)
     assert list(reasons(job)) == ["workers"]
-    assert "stop old first" in command("rollback --queue jobs", exit_code=1)
+    assert "Stock workers can now see all jobs" in command("rollback --queue jobs")
     fake_worker("new")
     assert reasons(job) == {"slots": "the job is next, and runs in the first free slot"}

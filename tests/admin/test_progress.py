@@ -13,7 +13,7 @@ import pytest
 from celery_strategies import Client, JobState
 from celery_strategies.admin import JobSelector
 from celery_strategies.admin.collect import collect_snapshot
-from celery_strategies.admin.jobs.search import Search
+from celery_strategies.admin.jobs.search import StoreSearch
 from celery_strategies.admin.snapshot import Wait
 from celery_strategies.broker.constants import COUNTED_AT_FIELD
 from celery_strategies.broker.models import RaisedError
@@ -75,14 +75,14 @@ def test_a_view_gets_no_progress_of_another_tenant(app, queues, redis, send):
 def test_a_job_that_resumes_during_the_search_keeps_its_progress(queues, redis, send, fake_worker):
     send("a", task_id="export")
     set_checkpoint(redis, "export", 0.5, yielded_ago=1)
-    worker, iter_running = fake_worker(), Search.iter_running
+    worker, find_by_id = fake_worker(), StoreSearch.find_by_id
 
-    def resume_afterwards(search):
-        jobs = iter_running(search)
+    def resume_afterwards(*args):
+        jobs = find_by_id(*args)
         worker.fetch()
         return jobs
 
-    with patch.object(Search, "iter_running", resume_afterwards):
+    with patch.object(StoreSearch, "find_by_id", resume_afterwards):
         assert get_progress(queues, "export") == Progress(JobState.RUNNING, 0.5)
 
 
