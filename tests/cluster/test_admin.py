@@ -257,7 +257,7 @@ def test_a_cancel_reaches_every_partition(app, map_queues, store, send, command)
     map_queues(jobs=["a", "b"], reports="c")
     send("a", task_id="a")
     assert command("jobs cancel a -f") == "1 job cancelled\n"
-    assert all(store(name).is_revoked("a", "a") for name in "abc")
+    assert all(store(name).is_revoked("a", b"a") for name in "abc")
     assert "ended with REVOKED" in command("explain a")
     assert app.backend.get_state("a") == "REVOKED"
 
