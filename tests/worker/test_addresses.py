@@ -35,17 +35,30 @@ def test_priorities_work_with_a_custom_separator(app, start_worker, stock, send,
     assert log.wait(4) == ["0", "1", "4", "9"]
 
 
-def test_a_dead_workers_job_returns_through_the_custom_keys(
+def test_a_dead_workers_job_returns_to_the_custom_list(
     redis, app, start_worker, send, log, command
 ):
     app.conf.broker_transport_options = NAMES
     send("a", "eu:mail", "late", 60, priority=3)
     worker = start_worker("eu:mail")
     log.wait(1)
-    assert {"app:held", "app:held_index"} == set(redis.client.keys("*held*"))
     worker.process.kill()
     wait_until(lambda: redis.client.llen("app:eu:mail:3") == 1, "the job is requeued")
     assert "eu:mail" in command("status")
+
+
+@pytest.mark.slow
+def test_a_dead_stock_workers_job_is_restored_from_the_custom_keys(
+    redis, app, start_worker, send, log
+):
+    app.conf.broker_transport_options = {**NAMES, "visibility_timeout": 1}
+    send("a", "mail", "late", 60)
+    stock = start_worker("mail", stock=True, pool="solo")
+    log.wait(1)
+    assert {"app:held", "app:held_index"} == set(redis.client.keys("*held*"))
+    stock.process.kill()
+    start_worker("mail")
+    assert log.wait(2, timeout=40) == ["a", "a"]
 
 
 @pytest.mark.slow
