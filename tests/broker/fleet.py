@@ -12,6 +12,8 @@ from typing import Any
 
 from kombu import Connection
 
+from celery_strategies.admin.messages import rewrite_message
+from celery_strategies.broker.constants import UNIQUE_FIELD
 from celery_strategies.broker.keys import Keys
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
@@ -20,13 +22,15 @@ from celery_strategies.broker.models import (
     Placement,
     QueueOptions,
     QueueSpec,
+    RecordState,
     RequeueReason,
     Reservation,
     TaskLimit,
+    UniqueClaim,
     WorkerInfo,
 )
-from celery_strategies.broker.operations.browse import MessageReader
-from celery_strategies.broker.operations.editing import Edit, QueueEditor
+from celery_strategies.broker.operations.browse import MessageReader, StoredJob
+from celery_strategies.broker.operations.editing import Edit, apply_edits
 from celery_strategies.broker.publish import UniqueCall
 from celery_strategies.broker.store import Store
 from celery_strategies.cluster.stores import open_partitions
@@ -61,9 +65,10 @@ def build_message(name: str, tenant: str | None = None, weight: float | None = N
 
 
 def get_name(raw: bytes | None) -> str:
-    """Return the name of a message."""
+    """Return the name of a message: its id, or for a debounced job the name of its latest call."""
     assert raw is not None
-    return str(json.loads(raw)["headers"]["id"])
+    headers = json.loads(raw)["headers"]
+    return str(headers.get("call", headers["id"]))
 
 
 class Slot:
@@ -174,11 +179,16 @@ class Fleet:
                 )
                 self.client.lpush(KEYS.kombu_list(queue, priority), raw)
 
-    def debounce(self, name: str) -> None:
-        """Call a debounced task of the tenant a, with the key ``ab``. Its job is due at once."""
-        message, token = build_message(name, "a"), name.encode().hex()
-        now_ms = 1000 * time.time()
-        call = UniqueCall(message, "ab", token, "debounce", "call", name, "work", "jobs", 0, now_ms)
+    def debounce(self, name: str, retried: str | None = None) -> None:
+        """Call a debounced task of the tenant a, with the key ``ab``, or retry a job of it. The job is due at once."""
+        task_id, token = retried or name, name.encode().hex()
+        envelope = json.loads(build_message(task_id, "a"))
+        envelope["headers"]["call"] = name
+        envelope[UNIQUE_FIELD] = UniqueClaim("ab", token, "debounce").encode()
+        call = UniqueCall(
+            json.dumps(envelope), "ab", token, "debounce", "retry" if retried else "call",
+            task_id, "work", "jobs", 0, int(1000 * time.time()),
+        )  # fmt: skip
         self.store.run_script("publish_unique", *call.get_arguments())
 
     def classify(self, queue: str = "jobs") -> None:
@@ -207,22 +217,33 @@ class Fleet:
         for name in names.split():
             self.slots.pop(name).ack()
 
+    def read_jobs(self, state: RecordState, queue: str = "jobs") -> list[StoredJob]:
+        """Return the scheduled, failed or succeeded jobs, earliest first."""
+        batches = MessageReader(self.store).iter_set(queue, state, None)
+        return [job for batch in batches for job in batch][::-1]
+
+    def read_failed(self, queue: str = "jobs") -> list[StoredJob]:
+        return self.read_jobs(RecordState.FAILED, queue)
+
     def retry_failed_jobs(self, queue: str = "jobs") -> int:
         """Move all failed jobs to the back of their queue, and return their number."""
-        failed_jobs = [
-            failed_job
-            for batch in MessageReader(self.store).iter_failed(queue)
-            for failed_job in batch
-        ]
         return self.apply(
-            queue, [Edit(each, each.raw, queue, each.priority) for each in failed_jobs]
+            Edit(
+                job,
+                rewrite_message(job.raw, has_failed=True),
+                queue,
+                int(job.record.fields["priority"]),
+            )
+            for job in self.read_failed(queue)
+            if job.record
         )
 
-    def apply(self, queue: str, edits: Iterable[Edit]) -> int:
+    def apply(self, edits: Iterable[Edit]) -> int:
         """Apply edits, and return the number of jobs changed."""
-        counts: list[int] = []
-        QueueEditor(self.store, queue, counts.append).apply(edits)
-        return sum(counts)
+        return sum(map(sum, apply_edits(self.store, edits)))
+
+    def count_records(self) -> int:
+        return int(self.client.hlen(KEYS.records))
 
     def all_keys(self) -> set[str]:
         """Return the names of all keys."""

@@ -16,10 +16,10 @@ from celery.utils.functional import chunks
 
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.jobs.operation import MAX_ATTEMPTS, Operation, ProgressCallback
-from celery_strategies.admin.jobs.search import StoreSearch
+from celery_strategies.admin.jobs.search import Search, StoreSearch
 from celery_strategies.admin.jobs.workflows import find_later_steps
 from celery_strategies.admin.models import CancelResult, Job, JobSelector
-from celery_strategies.admin.snapshot import FINISHED_STATES, JobState
+from celery_strategies.admin.snapshot import UNFINISHED_STATES, JobState
 from celery_strategies.broker.connection import ResponseError, is_out_of_memory
 from celery_strategies.broker.constants import DERIVED_ID_PREFIX
 from celery_strategies.broker.operations.editing import Edit, apply_edits
@@ -76,13 +76,11 @@ class Cancellation:
 
     def _iter_twice(self) -> Iterable[Job]:
         """Yield the selected jobs, and then again those in the places to which workers may have moved one meanwhile."""
-        search = self._search
-        yield from search
-        yield from search.iter_running()
-        for part in search.parts:
-            for queue in filter(part.has_consumers, search.queues):
-                last = part.get_last(queue, JobState.SCHEDULED)
-                scheduled = part.iter_set(queue, JobState.SCHEDULED, last)
+        yield from self._search
+        yield from self._search.iter_running()
+        for part, queue in self._search.places:
+            if part.has_consumers(queue):
+                scheduled = part.iter_set(queue, JobState.SCHEDULED, earliest_first=True)
                 yield from chain.from_iterable(chain(scheduled, part.iter_set_aside(queue)))
 
     def apply(self, jobs: Iterable[Job]) -> None:
@@ -94,7 +92,11 @@ class Cancellation:
             listed += [job for job in batch if not job.stored.record]
         # A stock worker may take a job from Kombu's list first, and does not read the revokes in Redis.
         self._broadcast(job.id for job in listed if job.stored.job_list)
-        self._remove_waiting(listed)
+        if moved := self._remove_waiting(
+            listed
+        ):  # An operator may have put them into another list.
+            selector = self._select_again(moved, UNFINISHED_STATES)
+            self._remove_waiting(list(Search(self._app, self._store, selector)))
         for left in chunks(iter(task_ids), BATCH_SIZE):
             for _ in range(MAX_ATTEMPTS):
                 if not (left := self._remove_waiting(self._read_records(left))):
@@ -120,28 +122,28 @@ class Cancellation:
         for part in self._search.parts:
             part.store.revoke([*later, *(job.id for job in jobs)], *REVOKE_RETENTION)
         self._operation.changed += len(jobs)
-        for (
-            task_id
-        ) in later:  # Only the first of them is ever published, and callers wait for the last.
+        # Only the first of them is ever published, and callers wait for the last.
+        for task_id in later:
             self._app.backend.store_result(task_id, TaskRevokedError("cancelled"), REVOKED)
 
+    def _select_again(self, task_ids: Collection[str], states: Collection[JobState]) -> JobSelector:
+        """Return a selector for some of the jobs, in any queue."""
+        selector, tenant = JobSelector(ids=task_ids, states=states), self._selector.tenant
+        return selector.replace(tenant=tenant) if tenant else selector
+
     def _search_again(
-        self, task_ids: Collection[str], states: Iterable[JobState]
+        self, task_ids: Collection[str], states: Collection[JobState]
     ) -> list[StoreSearch]:
         """Return a new search for some jobs in each partition."""
-        selector = JobSelector(ids=task_ids, states=list(states))
-        if self._selector.tenant:
-            selector = selector.replace(tenant=self._selector.tenant)
-        return [
-            StoreSearch(self._app, each.store, selector, math.inf) for each in self._search.parts
-        ]
+        selector, parts = self._select_again(task_ids, states), self._search.parts
+        return [StoreSearch(self._app, each.store, selector, math.inf) for each in parts]
 
     def _read_records(self, task_ids: Sequence[str]) -> list[Job]:
         """Return the unfinished jobs with these ids that have a record."""
         return [
             job
-            for part in self._search_again(task_ids, set(JobState).difference(FINISHED_STATES))
-            for job in part.select_records(part.store.find_records(task_ids), with_places=False)
+            for part in self._search_again(task_ids, UNFINISHED_STATES)
+            for job in part.select_records(part.store.find_records(task_ids))
         ]
 
     def _remove_waiting(self, jobs: Sequence[Job]) -> list[str]:
@@ -202,7 +204,7 @@ class Cancellation:
         jobs: dict[str, Job] = {}
         for part in self._search_again(task_ids, [JobState.RUNNING]) if task_ids else ():
             records = part.store.find_records(list(task_ids))
-            jobs |= {job.id: job for job in part.select_records(records, with_places=False)}
+            jobs |= {job.id: job for job in part.select_records(records)}
             if missing := set(task_ids).difference(jobs):
                 jobs |= {job.id: job for job in part.find_without_record((), missing)}
         return list(jobs.values())
@@ -265,10 +267,8 @@ class Cancellation:
     ) -> CancelResult:
         """Count the outcomes. *obstacles* has None for a terminated job."""
         not_terminated = Counter(filter(None, obstacles.values()))
-        terminated, task_ids = (
-            len(obstacles) - not_terminated.total(),
-            self._task_ids - self._unreadable,
-        )
+        terminated = len(obstacles) - not_terminated.total()
+        task_ids = self._task_ids - self._unreadable
         skipped = {
             "no task in the headers": self._not_tasks,
             "only revoked, because this app cannot read the body": self._unreadable,

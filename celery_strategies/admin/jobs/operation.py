@@ -9,15 +9,16 @@ from itertools import chain
 from typing import TypeAlias
 
 from celery import Celery
+from celery.utils.functional import chunks
 
-from celery_strategies.admin.jobs.search import Search, StoreSearch
+from celery_strategies.admin.jobs.search import SUBQUEUES_PER_READ, Search, StoreSearch
 from celery_strategies.admin.models import Job, JobSelector, OperationResult
 from celery_strategies.admin.snapshot import FINISHED_STATES, QUEUED_STATES, JobState
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.broker.operations.editing import Edit, adopt, apply_edits, unadopt
-from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH
+from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH, get_subqueue_index
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
 
@@ -103,17 +104,15 @@ class Operation:
         full, only some get a record. *step* is then called again after each further batch, since it may make room.
         """
         left: dict[tuple[StoreSearch, str, int], int] = {}
-        for part in self.search.parts:
-            for queue in self.search.queues:
-                lists = part.get_kombu_lists(queue)
-                is_sorted = part.get_options(queue).tenant_header and part.has_consumers(queue)
-                if any(is_sorted or each.length > MAX_EDITED_LENGTH for each in lists):
-                    left |= {(part, queue, each.priority): each.length for each in lists}
-                    part.adopted.add(queue)
+        for part, queue in self.search.places:
+            lists = part.get_kombu_lists(queue)
+            is_sorted = part.get_options(queue).tenant_header and part.has_consumers(queue)
+            if any(is_sorted or each.length > MAX_EDITED_LENGTH for each in lists):
+                left |= {(part, queue, each.priority): each.length for each in lists}
+                part.adopted.add(queue)
         try:
             while True:
-                for part, queue, priority in left:
-                    count = left[part, queue, priority]
+                for (part, queue, priority), count in left.items():
                     left[part, queue, priority] = adopt(part.store, queue, priority, count)
                 step()
                 if not any(left.values()):
@@ -123,8 +122,20 @@ class Operation:
                 part.store.close()  # The interrupted call may have left a reply unread.
             raise
         finally:
-            for part, queue, priority in left:
-                unadopt(part.store, queue, priority)
+            for part, queue in self.search.places:
+                # Without consumers, nobody else would take what a killed operation has adopted.
+                if queue in part.adopted or not part.has_consumers(queue):
+                    unadopt(part.store, queue)
+                self._end_holds(part, queue)
+
+    def _end_holds(self, part: StoreSearch, queue: str) -> None:
+        """Let the ordered sequences go on whose first job this operation has removed, or a killed one."""
+        options, tenant = part.get_options(queue), self.search.selector.tenant
+        if options.ordered or options.single_active:
+            index = get_subqueue_index(part.store, queue, [tenant, None] if tenant else ())
+            throttled = ((each.priority, each.subqueue) for each in index if each.throttled_by)
+            for batch in chunks(throttled, SUBQUEUES_PER_READ):
+                part.store.reindex_subqueues(queue, batch)
 
     def _get_result(self) -> OperationResult:
         """Return the counts so far."""
@@ -154,15 +165,14 @@ class Operation:
 
     def _edit_all(self) -> None:
         """Change the selected jobs of all queues. Of the finished ones, only those that exist now."""
-        places = [(part, queue) for part in self.search.parts for queue in self.search.queues]
         finished = [
-            part.iter_set(queue, state, part.get_last(queue, state))
-            for part, queue in places
+            part.iter_set(queue, state, earliest_first=True)
+            for part, queue in self.search.places
             for state in FINISHED_STATES
         ]
 
         def edit_waiting() -> None:
-            for part, queue in places:
+            for part, queue in self.search.places:
                 self._edit_queue(part, queue)
 
         self._plan(self.search.iter_running())
@@ -173,21 +183,14 @@ class Operation:
 
     def _edit_queue(self, part: StoreSearch, queue: str) -> None:
         """Change the selected jobs of a queue that are queued or scheduled, each tenant's in their order."""
-        options, blockers = part.get_options(queue), []
-        for batch in part.iter_waiting(queue):
+        options = part.get_options(queue)
+        for batch in chain(part.iter_waiting(queue), part.iter_set_aside(queue)):
             edits = self._plan(batch)
             job_list = batch[0].stored.job_list if edits else None
-            is_first = (
-                job_list and job_list.throttled_by and (options.ordered or options.single_active)
-            )
-            # Deleting the job that blocks an ordered sequence would let workers take the jobs behind it.
-            if is_first and edits[0][1].replacement is None:
-                blockers += edits
-            else:
-                self._apply(edits)
-        self._apply(blockers)
-        for batch in part.iter_set_aside(queue):
-            self._apply(self._plan(batch))
+            # Without the job that blocks an ordered sequence, workers would take the jobs behind it.
+            if job_list and job_list.throttled_by and (options.ordered or options.single_active):
+                edits = [(job, edit._replace(holds=True)) for job, edit in edits]
+            self._apply(edits)
 
     def _plan(self, jobs: Iterable[Job]) -> list[tuple[Job, Edit]]:
         """Return the edits for some jobs, and note those that are skipped."""
