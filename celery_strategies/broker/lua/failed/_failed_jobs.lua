@@ -3,6 +3,7 @@
 --   stops     true if the job has stopped its ordered sequence. Such a job is never dropped.
 --   redacted  true if it was kept only for that, without its arguments
 --   attempts  how often a slot has claimed it for Celery's failure path
+local budget = require('budget')
 local call = require('commands').call
 local clock = require('clock')
 local finished = require('finished')
@@ -71,6 +72,7 @@ end
 -- still release the reservation.
 function failed_jobs.add(reservation, job, failure, stats_entry)
   local queue, worker_id, message = job.queue, reservations.parse_tag(job.tag), jobs.get_message(job)
+  budget.spend(message)
   if (stats_entry or '') ~= '' then
     stats.record(queue, stats_entry, job.subqueue)
   else
