@@ -24,9 +24,11 @@ def test_each_bulk_script_handles_about_a_megabyte(fleet: Fleet):
         slot.schedule(-1)
     assert store.promote_scheduled(["jobs"]) == 0
     assert client.zcard(KEYS.scheduled("jobs")) == 3
-    assert store.run_script("unregister", "worker", 0, None, None, None) == [1, 0, 0]
-    assert store.unregister("worker") == (4, 0)
-    assert list(iter(lambda: store.rollback("jobs"), 0)) == [2] * 10
+    for slot in slots[5:]:  # Only a job that fails has its message read.
+        store.ack_early(slot.pop_tag())
+    assert store.run_script("unregister", "worker", 0, None, None, None) == [0, 2, 0]
+    assert store.unregister("worker") == (0, 3)
+    assert list(iter(lambda: store.rollback("jobs"), 0)) == [2] * 7 + [1]
 
 
 def test_the_timers_of_one_queue_do_not_concern_the_workers_of_another(fleet: Fleet):

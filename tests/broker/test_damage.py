@@ -29,8 +29,8 @@ PARAMETERS = {
     "id": "worker",
     "name": "worker",
 }
-#: Whoever overwrites one of these keys has deleted messages, or what is known about them. A repair restores references.
-JOB_KEYS = ("records", "messages", "unique")
+#: Whoever overwrites one of these keys has deleted messages, records or reservations. A repair restores references.
+JOB_KEYS = ("records", "messages", "unique", "worker")
 
 
 def heartbeat(fleet: Fleet) -> str:

@@ -79,7 +79,6 @@ def test_an_eta_is_read_as_by_python(fleet: Fleet):
         eta = (now + timedelta(days=29 * number**1.5)).astimezone(zone)
         publish(fleet, str(number), eta=eta.isoformat())
         expected[str(number)] = round(1000 * (1000 * eta.timestamp()))
-    publish(fleet, "last")
     schedule_next(fleet)
     members = fleet.client.zrange(KEYS.scheduled("jobs"), 0, -1)
     found = {member.partition(" ")[2]: int(member.partition(":")[0]) for member in members}

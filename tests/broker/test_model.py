@@ -272,6 +272,8 @@ class RandomRun(LongJobSimulation):
             self.put_back(worker, slot)
             self.follow_outbox()
         self.caller_dies = False
+        if self.chance(0.3):
+            self.wait(10)
 
     def put_back(self, worker: Worker, slot: int) -> None:
         """End a running job in one of the ways after which it waits again."""
