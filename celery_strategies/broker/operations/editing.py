@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from celery_strategies.broker.connection import Argument
 from celery_strategies.broker.operations.browse import MAX_BATCH_BYTES, StoredJob
+from celery_strategies.broker.operations.queries import get_subqueue_index
 from celery_strategies.broker.store import Store
 
 #: The most jobs that one script call edits, and the most messages of Kombu's lists that it passes to reach them.
@@ -29,6 +30,8 @@ class Edit(NamedTuple):
     #: The queue at whose back the replacement goes. None treats it as a job of the same queue that has come due.
     queue: str | None = None
     priority: int = 0
+    #: Let a throttled job's ordered sequence wait as if the job were still there, or until ``reindex_subqueues``.
+    holds: bool = False
 
     def encode(self) -> tuple[Argument | None, ...]:
         """Return the job's arguments for ``edit_jobs.lua``."""
@@ -39,7 +42,7 @@ class Edit(NamedTuple):
             source = None, record.reference, seen
         else:
             source = job.job_list and job.job_list.priority, None, job.raw
-        return job.queue, *source, self.replacement, self.queue, self.priority
+        return job.queue, *source, self.replacement, self.queue, self.priority, int(self.holds)
 
 
 def apply_edits(store: Store, edits: Iterable[Edit]) -> Iterator[list[bool]]:
@@ -78,7 +81,8 @@ def adopt(store: Store, queue: str, priority: int, count: int) -> int:
     return count
 
 
-def unadopt(store: Store, queue: str, priority: int) -> None:
-    """Return the adopted jobs of a queue without tenants to Kombu's list, where stock workers see them."""
-    while store.run_script("unadopt", queue, priority, ADOPT_BATCH_SIZE):
-        store.return_jobs()
+def unadopt(store: Store, queue: str) -> None:
+    """Return the adopted jobs of a queue without tenants to Kombu's lists, where stock workers see them."""
+    for priority in {each.priority for each in get_subqueue_index(store, queue, [None])}:
+        while store.run_script("unadopt", queue, priority, ADOPT_BATCH_SIZE):
+            store.return_jobs()
