@@ -468,9 +468,9 @@ class RandomRun(LongJobSimulation):
             assert adopt(self.store, queue, priority, self.random.randint(1, 6)) == 0
             self.check()
         if self.chance(0.6):
-            self.log("unadopt", queue, priority)
+            self.log("unadopt", queue)
             self.store.loses_next_reply, self.caller_dies = False, self.chance(0.3)
-            unadopt(self.store, queue, priority)
+            unadopt(self.store, queue)
             self.follow_outbox()
         self.store.loses_next_reply = self.caller_dies = False
 

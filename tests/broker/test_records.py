@@ -65,7 +65,7 @@ def test_an_ordered_queue_keeps_its_order_if_an_operator_dies_while_returning_jo
     adopt(fleet.store, "jobs", 0, 3)
     fleet.store.revoke(["a2"], 60, 100)
     monkeypatch.setattr(fleet.store, "return_jobs", lambda: None)
-    unadopt(fleet.store, "jobs", 0)
+    unadopt(fleet.store, "jobs")
     assert fleet.drain() == "a1 a2 a3"
 
 
