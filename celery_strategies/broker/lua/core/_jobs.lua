@@ -150,7 +150,8 @@ end
 -- Make a job scheduled, failed or succeeded, and save it. The members of those sets are '<time>:<stamp> <reference>'.
 -- They have equal scores, so jobs are sorted by their time in microseconds, and equal times by arrival.
 function jobs.file(job, state, time_ms)
-  job.state, job.member = state, ('%018.0f:%s %s'):format(1000 * math.max(0, time_ms), get_stamp(), job.ref)
+  -- '%s' would cut the reference at a zero byte.
+  job.state, job.member = state, ('%018.0f:%s '):format(1000 * math.max(0, time_ms), get_stamp()) .. job.ref
   call('ZADD', jobs.get_set(job.queue, state), '0', job.member)
   call('ZADD', keys.by_tenant(job.queue), '0', get_tenant_member(job))
   jobs.save(job)
