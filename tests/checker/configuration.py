@@ -47,6 +47,8 @@ QUEUES = LEDGER, JOBS = "ledger", "jobs"
 WEIGHTS = {"whale": 1, "minnow": 1, "premium": 3}
 SLOTS = 2
 MAX_DELIVERIES = 2
+#: Fewer than a seed has, so that some are dropped.
+KEPT_SUCCESSES = 20
 #: In seconds.
 TIME_LIMIT, UNKNOWN_TASK_GRACE = 0.7, 2
 #: The countdown after each attempt of a job that retries.
@@ -130,6 +132,8 @@ class Configuration:
     signed: bool = False
     #: Give some jobs the id of an earlier job, whose failure is still in the result backend.
     reused_ids: bool = False
+    #: Keep the newest ``KEPT_SUCCESSES`` jobs of each queue that have succeeded.
+    keep_succeeded: bool = False
     faults: tuple[FaultKind, ...] = ()
     #: Run one job at a time, so that a killed job finds an idle slot.
     measure_recovery: bool = False
@@ -299,6 +303,7 @@ def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
         "strategies_unknown_task_grace": UNKNOWN_TASK_GRACE,
         "strategies_lost_job_grace": config.lost_job_grace,
         "strategies_time_slice": TIME_SLICE,
+        "strategies_keep_succeeded": KEPT_SUCCESSES if config.keep_succeeded else 0,
     }
     if config.signed:
         settings.update(signing.SETTINGS)

@@ -36,8 +36,10 @@ EventKind: TypeAlias = Literal[
     # the interruption as "yield", "cancelled" or "taken over".
     # The runner records "cancel" when it has seen the revoke in Redis.
     "step", "verdict", "unanswered", "yield", "cancelled", "taken over", "cancel",
+    # A record that disagrees with the keys that refer to it, after a fault or at the end.
+    "inconsistent",
     # Read from Redis at the end. A job is "failed" if it was kept with an exception, and else "aborted".
-    "result", "failed", "aborted", "leftover", "usage", "memory",
+    "result", "failed", "aborted", "succeeded", "leftover", "usage", "memory",
 ]  # fmt: skip
 #: ``overrun`` exceeds its time limit, ``terminate`` is terminated while it runs, ``poison`` kills its process,
 #: ``backoff`` raises ``Backoff`` once, ``spawn`` publishes other jobs while it runs, and ``cancel`` is revoked after

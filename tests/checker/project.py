@@ -82,11 +82,12 @@ def record_verdicts(send: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap the store's method, because ``checkpoint()`` does not tell a task whether Redis has answered."""
 
     def wrapper(
-        store: Store, tag: DeliveryTag, number: int, job_id: str, message: bytes | None, *rest: Any
+        store: Store, tag: DeliveryTag, number: int, job_id: str, properties: str | None, *rest: Any
     ) -> Any:
-        since, saved = time.time(), message and Checkpoint.from_envelope(json.loads(message))
+        since = time.time()
+        saved = Checkpoint.from_envelope({"properties": json.loads(properties or "{}")})
         try:
-            reply = send(store, tag, number, job_id, message, *rest)
+            reply = send(store, tag, number, job_id, properties, *rest)
         except Exception:
             record("unanswered", since=since, job=job_id)
             raise

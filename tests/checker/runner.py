@@ -19,28 +19,28 @@ from tests.checker.events import EventKind
 from tests.checker.faults import Injector
 from tests.checker.keyed import KeyedProducer
 from tests.checker.operator import Operator
+from tests.checker.records import find_inconsistencies
 from tests.checker.workload import EARLIER_RESULT, TIMEOUT, Workload
 
+#: The keys of failed and succeeded jobs.
+KEPT_JOB_KEYS = r"records|messages|repeats|\{\w+\}:(failed|succeeded|evictable|protected|by_tenant)"
 #: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
 PERMANENT_KEYS = (
-    r"_kombu\.binding.*|strategies:(layout|epoch|revoked|queues|plans|partitions|(evictable|protected)_bytes|"
-    r"audit_log:\w+|"
-    r"\{\w+\}:(state|marker|dead|evictable|protected))"
+    r"_kombu\.binding.*|strategies:(layout|epoch|revoked|queues|plans|partitions|kept_bytes:\w+|"
+    rf"audit_log:\w+|\{{\w+\}}:(state|marker)|{KEPT_JOB_KEYS})"
 )
 #: The keys that may expire later than ``MAX_TTL``: statistics, and records whose number does not follow the traffic.
 LASTING_KEYS = (
     r"unacked_mutex|"  # Kombu's lock stays for five minutes if the reply to its SET is lost.
     r"strategies:(revision|clock|usage_queues|"
-    r"(usage_report_number|unknown_since|crashes|requeued):.*|"
+    r"(usage_report_number|requeued):.*|"
     r"limit:(queue:\w+|task:[^[]+)|"
     r"\{\w+\}:(stats.*|usage.*|run_times))"
 )
 #: In seconds.
 MAX_TTL = 60
 #: The keys that hold kept jobs, revokes and statistics, each of which has a bound of its own.
-RECORD_KEYS = (
-    r"strategies:(audit_log:.*|revoked|\{\w+\}:(dead|evictable|protected|stats.*|usage.*))"
-)
+BOUNDED_KEYS = rf"strategies:(audit_log:.*|revoked|\{{\w+\}}:(stats.*|usage.*)|{KEPT_JOB_KEYS})"
 
 
 def run_seed(config: Configuration, folder: Path) -> None:
@@ -72,6 +72,7 @@ def _run_faults(workload: Workload) -> None:
     if "redis_flush" in config.faults:
         injector.flush_redis()
     workload.run_backlog()
+    _record_inconsistencies(workload.cluster)
     if config.pauses:
         workload.pause()
         operator.pause_task()
@@ -86,6 +87,7 @@ def _run_faults(workload: Workload) -> None:
             if config.retry:
                 producer.publish_burst()
             injector.inject(kind)
+            _record_inconsistencies(workload.cluster)
             workload.run(injector.rng.choice([0.1, 0.5, 1.5]))
     # A job that this does not find in time is reported as lost.
     workload.wait(operator.catch_up, 2 * config.lease + 6)
@@ -174,6 +176,25 @@ def _record_final_state(workload: Workload) -> None:
             journal.record("usage", text=queue.name, fields=figures)
     for server in cluster.get_primaries():
         _record_leftover_keys(cluster, server.client)
+        _record_remaining_jobs(cluster, server.client)
+    _record_inconsistencies(cluster)
+
+
+def _record_inconsistencies(cluster: Cluster) -> None:
+    for server in cluster.get_primaries():
+        for line in find_inconsistencies(server.client):
+            cluster.journal.record("inconsistent", text=line)
+
+
+def _record_remaining_jobs(cluster: Cluster, client: Any) -> None:
+    """Record the jobs that are kept as succeeded, and as leftovers those that have not finished."""
+    for key in client.keys("*strategies:records"):
+        for reference, encoded in client.hgetall(key).items():
+            record, job_id = json.loads(encoded), reference.partition("\0")[0]
+            if record["state"] == "succeeded":
+                cluster.journal.record("succeeded", job=job_id, text=record["queue"])
+            elif record["state"] != "failed":
+                cluster.journal.record("leftover", job=job_id, text=f"{job_id} {record['state']}")
 
 
 def _record_leftover_counts(cluster: Cluster) -> None:
@@ -204,6 +225,6 @@ def _record_leftover_keys(cluster: Cluster, client: Any) -> None:
             or (ttl > MAX_TTL and not re.fullmatch(LASTING_KEYS, name))
         ):
             cluster.journal.record("leftover", text=key)
-        elif not (0 <= ttl <= MAX_TTL or re.fullmatch(RECORD_KEYS, name)):
+        elif not (0 <= ttl <= MAX_TTL or re.fullmatch(BOUNDED_KEYS, name)):
             sizes[key] = client.memory_usage(key, samples=0) or 0
     cluster.journal.record("memory", fields=sizes)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.checker.checks import find_violations
-from tests.checker.configuration import LEDGER, Configuration, Limit, WorkerSpec
+from tests.checker.configuration import KEPT_SUCCESSES, LEDGER, Configuration, Limit, WorkerSpec
 from tests.checker.events import Event, Job
 from tests.checker.history import History
 from tests.checker.report import describe_violations
@@ -314,6 +314,32 @@ def test_crashes_internal_errors_and_leftover_keys_are_violations():
     history = Builder().add(1, "exit", worker="w1", text="1").add(2, "leftover", text="unacked")
     history.add(1, "log", worker="w2", text="ERROR Unexpected error in the watchdog thread")
     assert history.check() == {"worker exit", "internal error", "G8 leftover key"}
+
+
+def test_no_fault_excuses_an_inconsistent_record():
+    history = Builder().kill(1, "container").add(2, "inconsistent", text="'messages' lacks 'a'")
+    assert history.check() == {"records"}
+
+
+@pytest.mark.parametrize(
+    ("keeps", "count", "has_succeeded", "is_right"),
+    [
+        (True, KEPT_SUCCESSES, True, True),
+        (True, KEPT_SUCCESSES + 1, True, False),
+        (True, 0, True, False),
+        (True, 1, False, False),
+        (False, 1, True, False),
+    ],
+)
+def test_the_setting_decides_how_many_succeeded_jobs_are_kept(
+    keeps, count, has_succeeded, is_right
+):
+    history = Builder(keep_succeeded=keeps).publish("a").run("a", 0, 1)
+    if has_succeeded:
+        history.add(1, "success", "a")
+    for _ in range(count):
+        history.add(30, "succeeded", "a", text="jobs")
+    expect(history, "kept success", unless=is_right)
 
 
 def test_a_report_shows_only_the_affected_job_and_the_faults():

@@ -23,6 +23,7 @@ from celery.result import AsyncResult, GroupResult
 from celery_strategies.broker.keys import Keys, KombuNames
 from tests.compatibility.project import make_app
 from tests.support.redis_server import RedisServer
+from tests.support.stored import get_unacked
 from tests.support.waiting import wait_until
 from tests.support.worker import Worker
 
@@ -278,9 +279,8 @@ class Deployment:
 
     def is_unacked(self, *ids: str) -> bool:
         """Return whether any of these tasks has an unacknowledged message."""
-        tags = self.broker.zrange(self.keys.unacked_index, 0, -1)
-        records = self.broker.hmget(self.keys.unacked, tags) if tags else []
-        return any(task_id in (record or "") for record in records for task_id in ids)
+        messages = get_unacked(self.broker, keys=self.keys)
+        return any(task_id in message for message in messages for task_id in ids)
 
     def get_state(self, task_id: str) -> str:
         """Return the state of a task."""
@@ -388,16 +388,9 @@ class Deployment:
         ]
         if requeued and len(self.get_events(task_id, "task-received")) <= len(requeued):
             return False  # A strategies worker may have requeued the job to a list of its own.
-        # One transaction, so that a message cannot move from one key to the other unseen.
-        unacked, waiting = (
-            self.broker.pipeline()
-            .hvals(self.keys.unacked)
-            .lrange(self.keys.kombu_list("celery"), 0, -1)
-            .execute()
-        )
-        records = [*unacked, *waiting]
+        messages = get_unacked(self.broker, self.keys.kombu_list("celery"), keys=self.keys)
         return len(ends) >= len(self.get_events(task_id, "task-sent")) and not any(
-            task_id in record for record in records
+            task_id in message for message in messages
         )
 
     def _is_fully_reported(self, task_id: str) -> bool:

@@ -18,6 +18,7 @@ from celery_strategies.broker.models import RequeueReason
 from celery_strategies.broker.store import Store
 from celery_strategies.testing.in_process import ContextWithoutSidecar
 from tests.consumer.program import Program
+from tests.support.stored import get_failure_reasons, get_unacked
 from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import ROOT, save_coverage
 
@@ -66,7 +67,7 @@ def run_program(redis, monkeypatch):
 
 
 def is_drained(redis):
-    return not redis.client.exists("a", "b", "unacked", "unacked_index")
+    return not get_unacked(redis.client, "a", "b")
 
 
 def test_consumes_by_strategy_and_rank_and_stops_on_sigterm(redis, publish, start_program, log):
@@ -101,7 +102,7 @@ def test_a_sequence_can_stop_at_a_failed_message(
     publish("a", "3", action)
     run_program(group_mode="fifo", stop_at_failure=["a"] * stops, no_ack=no_ack)
     assert sorted(log.read()) == (["a:1", "a:3"] if stops else ["a:1", "a:2", "a:3"])
-    assert redis.client.xlen("strategies:{a}:dead") == stops
+    assert redis.client.zcard("strategies:{a}:failed") == stops
 
 
 def test_tenants_take_turns(publish, run_program, log):
@@ -170,7 +171,7 @@ def test_unprocessable_messages_become_failed_jobs(redis, publish, run_program, 
     publish("a", "2", serializer="pickle")  # Kombu rejects pickle by default.
     publish("a", "3")
     run_program(max_deliveries=2)
-    assert redis.client.xlen("strategies:{a}:dead") == 2, "two failed jobs"
+    assert redis.client.zcard("strategies:{a}:failed") == 2, "two failed jobs"
     # A message whose callback raised goes to the back of the queue.
     assert log.read() == ["a:1", "a:3", "a:1"]
 
@@ -208,8 +209,7 @@ def test_a_message_that_is_not_kombus_becomes_a_failed_job(redis, publish, run_p
     publish("a", "1")
     run_program()
     assert log.read() == ["a:1"]
-    [(_, failed_job)] = redis.client.xrange("strategies:{a}:dead")
-    assert failed_job["reason"] == "not a Kombu message: KeyError('body')"
+    assert get_failure_reasons(redis, "a") == ["not a Kombu message: KeyError('body')"]
 
 
 def test_a_fanout_exchange_is_refused(redis):
@@ -254,9 +254,9 @@ def test_settling_a_message_after_its_callback_does_not_affect_the_next_one(redi
 def test_a_failed_job_is_kept_after_it_has_been_reported(redis, publish, start_program):
     publish("a", "1", serializer="pickle")
     start_program()
-    wait_until(lambda: redis.client.xlen("strategies:{a}:dead"), "a failed job")
+    wait_until(lambda: redis.client.zcard("strategies:{a}:failed"), "a failed job")
     wait_until(lambda: not redis.client.exists("strategies:{a}:unreported"), "it is reported")
-    assert redis.client.xlen("strategies:{a}:dead") == 1
+    assert redis.client.zcard("strategies:{a}:failed") == 1
 
 
 def test_without_acks_a_message_is_not_handled_once_the_lease_is_lost(

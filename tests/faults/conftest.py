@@ -12,6 +12,7 @@ from celery import Celery
 
 from tests.support.proxy import Proxy
 from tests.support.redis_server import RedisServer
+from tests.support.stored import get_unacked
 from tests.support.waiting import wait_until
 from tests.support.worker import Worker
 
@@ -63,5 +64,5 @@ def get_worker_keys(server: RedisServer) -> list[str]:
 
 def wait_until_done(server: RedisServer, *queues: str) -> None:
     """Wait until the queues are empty and every message is acknowledged."""
-    names = [*(queues or ("jobs",)), "unacked"]
-    wait_until(lambda: not server.client.exists(*names), "all messages are acknowledged")
+    names = queues or ("jobs",)
+    wait_until(lambda: not get_unacked(server.client, *names), "all messages are acknowledged")

@@ -11,7 +11,7 @@ import pytest
 from celery import chord
 from celery.exceptions import NotRegistered, WorkerLostError
 
-from tests.faults.test_kills import get_failure_reasons
+from tests.support.stored import get_failed, get_failure_reasons
 from tests.support.waiting import wait_until
 from tests.support.worker import STARTUP_TIMEOUT
 
@@ -280,7 +280,7 @@ def test_a_job_that_redis_has_forgotten_is_listed_and_terminated(redis, app, sta
     worker = start()
     job = app.send_task("hang")
     pid = int(log.wait(1)[0])
-    redis.client.delete("unacked", *redis.client.keys("strategies:*"))
+    redis.client.delete(*redis.client.keys("strategies:*"))
     [active] = app.control.inspect([worker.name], timeout=10).active()[worker.name]
     assert active["id"] == job.id
     job.revoke(terminate=True)
@@ -369,8 +369,7 @@ def test_only_the_job_that_dies_as_the_sole_suspect_is_poison(redis, app, start,
         start(pool="threads", slots=3, wait=False).wait()
     start(pool="threads", slots=3)
     wait_until(lambda: {"a done", "b done"} <= set(log.read()), "the innocent jobs finish")
-    [(_, failed_job)] = redis.client.xrange("strategies:{jobs}:dead")
-    assert jobs["poison"].id in failed_job["message"]
+    assert [record.id for record in get_failed(redis)] == [jobs["poison"].id]
 
 
 def test_an_unknown_task_waits_for_a_worker_that_knows_it(redis, app, start_worker, start, log):

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from celery import Celery
 
-from tests.faults.test_kills import get_failure_reasons
+from tests.support.stored import get_failure_reasons
 from tests.support.waiting import wait_until
 
 

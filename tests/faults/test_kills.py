@@ -11,14 +11,11 @@ from celery.exceptions import WorkerLostError
 
 from celery_strategies.admin import Client, JobSelector
 from tests.faults.conftest import get_sidecar_pids, get_worker_keys, wait_until_done
+from tests.support.stored import get_failure_reasons, get_unacked
 from tests.support.waiting import wait_until
 
 PROJECT = "tests.faults.project"
 ALL_EARLY = {"task_annotations": {"*": {"acks_late": False}}}
-
-
-def get_failure_reasons(redis):
-    return [failed_job["reason"] for _, failed_job in redis.client.xrange("strategies:{jobs}:dead")]
 
 
 # A child
@@ -131,7 +128,20 @@ def test_a_job_during_which_main_processes_die_becomes_a_failed_job(redis, start
         worker.process.kill()
         worker.wait()
     assert len(get_failure_reasons(redis)) == 1
-    assert not redis.client.exists("jobs", "unacked")
+    assert not get_unacked(redis.client, "jobs")
+
+
+def test_crashes_count_on_while_a_job_without_a_tenant_passes_through_kombus_list(
+    redis, start_worker, send, log
+):
+    send("poison", "jobs", "die", 100)
+    for crashes in (1, 2, 3):
+        assert redis.client.llen("jobs") == 1
+        assert not redis.client.exists("strategies:records")
+        start_worker(strategies_max_deliveries=3, pool="threads", wait=False).wait()
+        assert log.read() == ["poison"] * crashes
+    assert get_failure_reasons(redis) == ["3 processes died while they ran it"]
+    assert not get_unacked(redis.client, "jobs")
 
 
 # A whole container

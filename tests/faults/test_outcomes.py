@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from tests.faults.conftest import wait_until_done
+from tests.support.stored import get_failure_reasons, get_unacked
 from tests.support.waiting import wait_until
 
 
@@ -70,8 +71,7 @@ def test_a_message_that_names_no_task_is_kept(redis, app, start, send, log):
     send("next")
     start()
     assert log.wait(1) == ["next"]
-    [(_, failed_job)] = redis.client.xrange("strategies:{jobs}:dead")
-    assert failed_job["reason"] == "not a task message"
+    assert get_failure_reasons(redis) == ["not a task message"]
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
@@ -103,7 +103,7 @@ def test_an_ack_by_a_custom_request_class_reaches_redis_before_the_job_starts(
     start()
     app.send_task("acked_by_request", ignore_result=True)
     log.wait(1)
-    assert not redis.client.exists("unacked_index")
+    assert not get_unacked(redis.client)
 
 
 def test_worker_terminate_ends_the_children_and_requeues_their_jobs(redis, app, start, send, log):

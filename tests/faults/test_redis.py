@@ -11,6 +11,7 @@ from redis.exceptions import ResponseError
 
 from tests.faults.conftest import find_duplicates, wait_until_done
 from tests.support.project import make_app
+from tests.support.stored import get_unacked
 from tests.support.waiting import wait_until
 
 
@@ -206,12 +207,11 @@ def test_queue_key_of_the_wrong_type_is_logged_once(redis, start_worker, send, l
     assert worker.log().count("Cannot fetch jobs") == 1
 
 
-def test_unacked_key_of_the_wrong_type_loses_no_job(redis, start_worker, send, log):
-    redis.client.set("unacked", "unrelated")
+@pytest.mark.parametrize("key", ["unacked", "strategies:records", "strategies:messages"])
+def test_a_key_for_held_jobs_of_the_wrong_type_loses_no_job(redis, start_worker, send, log, key):
+    redis.client.set(key, "unrelated")
     send("a b c")
-    worker = start_worker()
-    wait_until(lambda: "the key unacked is a string" in worker.log(), "the error is logged")
-    redis.client.delete("unacked")
+    start_worker()
     assert log.wait(3) == ["a", "b", "c"]
 
 
@@ -233,7 +233,7 @@ def test_failover_that_loses_acknowledgements_repeats_no_job(
     for name in "ab":
         app.send_task("gated", (name,), ignore_result=True)
     log.wait(2)
-    wait_until(lambda: new.client.hlen("unacked") == 2, "the reservations are replicated")
+    wait_until(lambda: len(get_unacked(new.client)) == 2, "the reservations are replicated")
     new.client.replicaof("NO", "ONE")
     log.server.client.set("gate", 1)
     log.wait(4)

@@ -11,7 +11,7 @@ import pytest
 from celery import VERSION
 
 from tests.faults.conftest import wait_until_done
-from tests.faults.test_kills import get_failure_reasons
+from tests.support.stored import get_failure_reasons, get_unacked
 from tests.support.waiting import wait_until
 
 PROJECT = "tests.faults.project"
@@ -39,7 +39,7 @@ def test_shutdowns_in_the_middle_of_fetching_neither_lose_nor_repeat_a_job(
         finally:
             stop.set()
         publishing.result()
-    assert not redis.client.exists("unacked")
+    assert not get_unacked(redis.client)
     start_worker()
     wait_until_done(redis)
     assert sorted(log.wait(len(names)), key=int) == names

@@ -8,6 +8,7 @@ import pytest
 from celery import VERSION
 
 from tests.faults.conftest import get_worker_keys
+from tests.support.stored import get_unacked
 from tests.support.waiting import wait_until
 
 PROJECT = "tests.faults.project"
@@ -80,7 +81,7 @@ def test_the_only_worker_stores_revokes_and_terminates_jobs(app, broker, start_w
     assert broker.client.zscore("strategies:revoked", "last")
     assert broker.client.llen("jobs") == 1
     assert not get_worker_keys(broker)
-    assert not broker.client.exists("strategies:{jobs}:dead")
+    assert not broker.client.exists("strategies:{jobs}:failed")
     assert sorted(log.read()) == ["a", "b"]
     assert "Error on stopping" not in worker.log()
 
@@ -98,7 +99,7 @@ def test_the_listener_connects_again_and_does_not_delay_a_cold_shutdown(
     broker.start()
     wait_for_listener(worker, broker, 2)
     app.control.revoke("a", terminate=True)
-    wait_until(lambda: broker.client.hlen("unacked") == 1, "the terminated job is gone")
+    wait_until(lambda: len(get_unacked(broker.client)) == 1, "the terminated job is gone")
     worker.end(signal.SIGQUIT)
     assert get_state(app, "a") == "REVOKED"
     assert broker.client.llen("jobs") == 1

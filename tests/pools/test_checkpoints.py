@@ -7,6 +7,7 @@ from celery import VERSION
 from celery.exceptions import TimeLimitExceeded
 
 from celery_strategies.admin.connection import connect
+from tests.support.stored import get_failed
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -72,7 +73,7 @@ def test_a_job_resumes_after_its_process_has_died_until_it_is_found_to_be_poison
 ):
     start_worker(project=PROJECT, strategies_max_deliveries=3)
     app.send_task("poison")
-    wait_until(lambda: redis.client.xlen("strategies:{jobs}:dead"), "the job is a failed job")
+    wait_until(lambda: get_failed(redis), "the job is a failed job")
     assert log.read() == ["poison 0", "poison 1", "poison 2"]
     if VERSION >= (5, 7):  # It has retry_on_worker_lost.
         result = app.send_task("crash")

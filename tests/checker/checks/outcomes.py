@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Iterator
 
+from tests.checker.configuration import KEPT_SUCCESSES
 from tests.checker.events import Job
 from tests.checker.history import History, Violation, get_span
 
@@ -79,6 +82,27 @@ def check_memory(history: History) -> Iterator[Violation]:
         if (total := sum((sizes := event.fields or {}).values())) > MAX_IDLE_BYTES:
             largest = max(sizes, key=sizes.__getitem__)
             yield Violation("G8 memory", f"{total} bytes remain, {sizes[largest]} in {largest!r}")
+
+
+def check_records(history: History) -> Iterator[Violation]:
+    """Each record has its message and exactly one reference, and nothing refers to a record that is gone."""
+    for text in sorted({event.text for event in history.select("inconsistent")}):
+        yield Violation("records", text, tuple(re.findall(r"job-\d+", text)))
+
+
+def check_succeeded_jobs(history: History) -> Iterator[Violation]:
+    """Only jobs that have succeeded are kept as such, and in each queue no more than the setting allows."""
+    kept = history.select("succeeded")
+    for event in kept:
+        if not history.select("success", event.job):
+            yield Violation("kept success", f"{event.job} has not succeeded", (event.job,))
+    for queue, count in Counter(event.text for event in kept).items():
+        if count > KEPT_SUCCESSES * history.config.keep_succeeded:
+            yield Violation("kept success", f"{queue} keeps {count} jobs")
+    if history.config.keep_succeeded and not kept:
+        runs = (run for run in history.runs if not run.losses)
+        if any(history.results[run.job.id] == "SUCCESS" for run in runs):
+            yield Violation("kept success", "no job is kept")
 
 
 def check_forgeries(history: History) -> Iterator[Violation]:
