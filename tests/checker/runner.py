@@ -12,7 +12,6 @@ from celery import states
 from celery_strategies.admin import Client, JobSelector, Snapshot, Usage
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
-from celery_strategies.broker.operations.browse import FailedMessage
 from tests.checker.cluster import Cluster
 from tests.checker.configuration import Configuration
 from tests.checker.events import EventKind
@@ -166,10 +165,12 @@ def _record_final_state(workload: Workload) -> None:
         if cluster.backend.client.exists(f"celery-task-meta-{job_id}"):
             journal.record("forbidden", job=job_id, text="stored a result")
     for job in Client(cluster.app).list_jobs(JobSelector(states=["failed"]), limit=None).jobs:
-        failed_job = job.stored
-        assert isinstance(failed_job, FailedMessage)
-        kind: EventKind = "failed" if failed_job.error else "aborted"
-        journal.record(kind, job.since or 0, job=job.id, text=failed_job.error or failed_job.reason)
+        assert job.stored.record is not None
+        failure = job.stored.record.fields["failure"]
+        kind: EventKind = "failed" if failure.get("error") else "aborted"
+        journal.record(
+            kind, job.since or 0, job=job.id, text=failure.get("error") or failure["reason"]
+        )
     for queue in _take_snapshot(cluster).queues.values():
         for tenant, usage in (queue.usage_counters.tenants or {None: Usage()}).items():
             figures = {"tenant": tenant, "starts": usage.starts, "slot_seconds": usage.slot_seconds}

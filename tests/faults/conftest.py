@@ -58,7 +58,7 @@ def get_worker_keys(server: RedisServer) -> list[str]:
     return [
         key
         for key in server.client.keys("*")
-        if key.startswith(("unacked", "strategies:worker", "strategies:running"))
+        if key.startswith(("unacked", "strategies:worker")) or key == "strategies:running"
     ]
 
 

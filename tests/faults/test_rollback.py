@@ -38,7 +38,7 @@ def stop(app, worker):
 
 
 @pytest.mark.parametrize(
-    "ending", ["yields", "cold shutdown", "child is killed", "main process is killed"]
+    "ending", ["yields", "cold shutdown", "child is killed", "main process is killed", "crash"]
 )
 def test_the_backlog_does_not_wait_for_a_long_job_which_follows_with_its_checkpoint(
     app, redis, start, send, log, ending
@@ -58,6 +58,9 @@ def test_the_backlog_does_not_wait_for_a_long_job_which_follows_with_its_checkpo
         redis.client.set("gate", 1)
     elif ending == "child is killed":
         os.kill(*get_child_pids(worker), signal.SIGKILL)
+    elif ending == "crash":
+        worker.crash()
+        Client(app).roll_back()
     else:
         worker.process.send_signal(signal.SIGQUIT if ending == "cold shutdown" else signal.SIGKILL)
     worker.wait()
@@ -73,7 +76,7 @@ def test_the_late_acknowledged_job_of_a_killed_worker_is_handed_over(
     app, redis, start, log, has_tenants, is_stopping
 ):
     app.send_task("long", headers=TENANT, ignore_result=True)
-    worker = start(strategies_fair_share=has_tenants or None, strategies_stale_after=6)
+    worker = start(strategies_fair_share=has_tenants or None)
     log.wait(1)
     if is_stopping:
         stop(app, worker)
