@@ -13,7 +13,6 @@ from celery import Celery
 
 from celery_strategies.admin.formatting import format_limit_name
 from celery_strategies.admin.merge import merge_partitions
-from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.snapshot import (
     Activity,
     JobCounts,
@@ -32,7 +31,7 @@ from celery_strategies.broker.constants import MAX_USAGE_NAMES
 from celery_strategies.broker.keys import DEFAULT_NAMES
 from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueOptions, QueueSpec
 from celery_strategies.broker.operations import queries
-from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
+from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.broker.operations.limits import Limit, get_limits, get_overrides
 from celery_strategies.broker.operations.queries import JobList, QueueRecord
 from celery_strategies.broker.operations.workers import RunningJob, Worker, count_slots, get_workers
@@ -407,8 +406,10 @@ class _Collector:
         for subqueue in subqueues:
             state = get_queued_state(queue, subqueue, self.paused)
             counts[subqueue.tenant, state] += subqueue.length
-        weights = queries.get_weights(self.store, queue, subqueues) | record.weight_overrides
-        weights |= self._read_running_weights(queue, options, weights)
+        # A queue stores a tenant's weight only while the tenant has a backlog.
+        jobs = sorted(self.jobs_by_queue[queue], key=lambda job: job.started_at)
+        weights = {job.tenant: job.weight for job in jobs}
+        weights |= queries.get_weights(self.store, queue, subqueues) | record.weight_overrides
         tenants = [
             TenantState(
                 name=name,
@@ -423,23 +424,6 @@ class _Collector:
             for name in names
         ]
         return sorted(tenants, key=lambda tenant: tenant.sort_key)
-
-    def _read_running_weights(
-        self, queue: str, options: QueueOptions, known: Collection[str | None]
-    ) -> dict[str | None, float]:
-        """Return the weights of the tenants that are not in *known*, from their latest running jobs.
-
-        A queue stores a tenant's weight only while the tenant has a backlog.
-        """
-        if not (header := options.weight_header):
-            return {}
-        jobs = sorted(self.jobs_by_queue[queue], key=lambda job: job.started_at)
-        latest = {job.tenant: job.reference.encode() for job in jobs if job.tenant not in known}
-        records = self.store.read_records(list(latest.values()))
-        summaries = [summarize_message(parse_envelope(each.message)) for each in records]
-        return {
-            each.get_tenant(options.tenant_header): each.get_weight(header) for each in summaries
-        }
 
     def _collect_tenant_limits(
         self, queue: str, options: QueueOptions, names: list[str]

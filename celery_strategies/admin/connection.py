@@ -50,7 +50,13 @@ def describe_errors(app: Celery, store: PartitionStore) -> Iterator[None]:
             f"Redis is unreachable: {cause}. Check the server and broker_url."
         ) from None
     except ResponseError as error:
-        cause = store.describe_error(error, map(QueueSpec, app.amqp.queues))
+        cause, lists = (
+            str(error).rstrip("."),
+            store.keys.kombu_lists(map(QueueSpec, app.amqp.queues)),
+        )
+        for key in lists if "WRONGTYPE" in cause else ():
+            if (actual := store.connection.execute("TYPE", key).decode()) not in ("list", "none"):
+                cause = f"the key {key} is a {actual}, not a list: rename or delete it"
         raise StrategiesError(f"Redis refused a command: {cause}") from None
 
 

@@ -14,8 +14,6 @@ from celery_strategies.broker.constants import (
     CRASHES_PROPERTY,
     DUE_AT_PROPERTY,
     LAST_ERROR_PROPERTY,
-    MAX_WEIGHT,
-    MIN_WEIGHT,
     OPERATOR_RETRIES_PROPERTY,
     SENT_AT_HEADER,
     SENT_AT_PROPERTY,
@@ -58,13 +56,6 @@ class MessageSummary(NamedTuple):
         if isinstance(value, str) and "\0" not in value and "\n" not in value:
             return value or None
         return None
-
-    def get_weight(self, header: str) -> float:
-        """Return the weight in a header, as ``read_headers`` does. It is 1 if the header is absent or invalid."""
-        with suppress(KeyError, TypeError, ValueError, OverflowError):
-            if (weight := float(self.headers[header])) > 0:
-                return min(MAX_WEIGHT, max(MIN_WEIGHT, weight))
-        return 1.0
 
 
 def summarize_message(envelope: Envelope) -> MessageSummary:

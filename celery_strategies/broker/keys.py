@@ -194,15 +194,6 @@ class Keys:
         """Return the key of the sorted set of a tenant's throttled subqueues that wait only for the tenant's turn."""
         return self._build("unblocked", queue, priority, SubqueueId(tenant).encode())
 
-    def jobs_pattern(self) -> str:
-        """Return a glob pattern that matches the keys of all subqueues."""
-        return self.root + "{*}:jobs:[0-9]:*"
-
-    def parse_jobs(self, key: str) -> tuple[str, int, SubqueueId] | None:
-        """Return the queue, priority and subqueue in the key of a subqueue, else None."""
-        match = re.fullmatch(r"\{(.+?)\}:jobs:(\d):(.*)", key.removeprefix(self.root), re.DOTALL)
-        return (match[1], int(match[2]), SubqueueId.parse(match[3])) if match else None
-
     def scheduled(self, queue: str) -> str:
         """Return the key of the sorted set of the jobs that wait for their ETA."""
         return self._build("scheduled", queue)

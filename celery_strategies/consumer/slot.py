@@ -144,7 +144,7 @@ class Slot:
         if not self.table.worker.has_failed_call:
             self.table.worker.has_failed_call = True
             self.context.sidecar_wakeup.notify()
-        self.context.log_redis_error(error, self.stores.acquire)
+        self.context.log_redis_error(error)
 
     def request_promotion(self, delay: float = -math.inf) -> None:
         """Make the sidecar promote a job that is due in *delay* seconds, unless it plans a promotion before that."""

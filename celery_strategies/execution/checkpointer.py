@@ -339,7 +339,7 @@ class JobCheckpointer(Checkpointer):
             self._verdict, self.waiting_queue = verdict, queue
         except REDIS_ERRORS as error:
             self._next_call_at = dict.fromkeys((False, True), time.monotonic() + ERROR_DELAY)
-            self._delivery.context.log_redis_error(error, self._stores.acquire)
+            self._delivery.context.log_redis_error(error)
         finally:
             self._call_lock.release()
 

@@ -5,13 +5,10 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 
-from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, ResponseError
+from celery_strategies.broker.connection import ConnectFailed, ResponseError
 from celery_strategies.broker.models import WorkerInfo
-from celery_strategies.broker.store import Store
 from celery_strategies.ipc.control_log import ControlLog
 from celery_strategies.ipc.runs import RunLog, create_run_files
 from celery_strategies.ipc.table import SlotTable
@@ -62,14 +59,10 @@ class SharedState:
         self.slot_wakeup = WakeupPipe(config.slot_wakeup_fds)
         self.sidecar_wakeup = WakeupPipe(config.sidecar_wakeup_fds)
 
-    def log_redis_error(
-        self, error: Exception, acquire_store: Callable[[], AbstractContextManager[Store]]
-    ) -> None:
+    def log_redis_error(self, error: Exception) -> None:
         """Log a refused call or a failed attempt to connect, unless any process of the worker has recently done so.
 
-        Args:
-            error: The loss of a connection is not logged, because the next attempt usually succeeds.
-            acquire_store: Provides a connection with which to find the cause.
+        The loss of a connection is not logged, because the next attempt usually succeeds.
         """
         worker, now = self.table.worker, time.monotonic()
         if isinstance(error, ConnectFailed) and now > worker.next_connect_log_at:
@@ -78,7 +71,4 @@ class SharedState:
             worker.next_error_log_at = now + ERROR_LOG_INTERVAL
         else:
             return
-        with suppress(*REDIS_ERRORS), acquire_store() as store:
-            logger.warning(
-                "Cannot fetch jobs: %s", store.describe_error(error, self.control_log.queues)
-            )
+        logger.warning("Cannot fetch jobs: %s", str(error).rstrip("."))

@@ -10,7 +10,7 @@ import signal
 import sys
 import time
 from collections.abc import Hashable, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 
 from celery_strategies.broker.connection import REDIS_ERRORS, is_read_only
 from celery_strategies.broker.models import (
@@ -237,7 +237,7 @@ class Sidecar:
     def _on_redis_error(self, error: Exception) -> None:
         """Log a failed call, disconnect, and wait before the next attempt."""
         context = self.context
-        context.log_redis_error(error, lambda: nullcontext(context.store))
+        context.log_redis_error(error)
         if is_read_only(error):
             self._worker.demoted_at = time.monotonic()
         self.waker.disconnect()

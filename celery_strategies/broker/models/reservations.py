@@ -43,6 +43,8 @@ class ReservationRecord(NamedTuple):
     priority: int
     #: The reference to the job's record.
     reference: str
+    #: The tenant's weight header.
+    weight: float
 
     @classmethod
     def parse(cls, text: str | bytes) -> ReservationRecord:
@@ -56,6 +58,7 @@ class ReservationRecord(NamedTuple):
             tuple(map(LimitId.parse, record.get("limits", ()))),
             int(record["priority"]),
             record["job"],
+            record.get("weight", 1.0),
         )
 
 

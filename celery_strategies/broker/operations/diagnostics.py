@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections import defaultdict
 
 from celery_strategies.broker.batching import scan_keys
-from celery_strategies.broker.models import QueueOptions, QueueSpec, SubqueueId, WorkerInfo
-from celery_strategies.broker.operations.queries import get_subqueue_index
+from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.store import Store
 
@@ -74,18 +72,6 @@ def probe_client_tracking(store: Store) -> None:
     store.connection.execute("CLIENT", "TRACKING", "ON")
     store.connection.execute("CLIENT", "TRACKING", "OFF")
     store.connection.execute("BZPOPMIN", store.keys.nothing, 0.01)
-
-
-def find_unindexed_subqueues(store: Store) -> dict[str, list[tuple[int, SubqueueId]]]:
-    """Return, for every queue that has subqueues, the (priority, subqueue) pairs that its index lacks."""
-    existing = defaultdict[str, dict[tuple[int, SubqueueId], None]](dict)
-    for key in scan_keys(store, store.keys.jobs_pattern()):
-        if parsed := store.keys.parse_jobs(key):
-            existing[parsed[0]][parsed[1:]] = None
-    for queue, unindexed in existing.items():
-        for indexed in get_subqueue_index(store, queue):
-            unindexed.pop((indexed.priority, indexed.subqueue), None)
-    return {queue: list(unindexed) for queue, unindexed in existing.items()}
 
 
 def find_unregistered_workers(store: Store) -> set[str]:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from celery.utils.functional import chunks
 from kombu import Connection
 
 from celery_strategies.broker.connect import REPLY_TIMEOUT, Broker, get_address, split_failover_list
-from celery_strategies.broker.connection import Argument
 from celery_strategies.broker.constants import PURGE_BATCH_SIZE
 from celery_strategies.broker.functions import delete_libraries
 from celery_strategies.broker.models import (
@@ -90,20 +90,12 @@ class OperatorStore(Store):
                 return total
             total += deleted
 
-    def reindex_subqueues(
-        self, queue: str, subqueues: Iterable[tuple[int, SubqueueId]], *, dry_run: bool = False
-    ) -> int:
-        """Restore the index entries of (priority, subqueue) pairs, and return how many entries were missing."""
-        pairs: list[Argument] = []
-        for priority, subqueue in subqueues:
-            pairs += (priority, subqueue.encode())
-        return self.run_script("reindex_subqueues", queue, int(dry_run), *pairs)
-
-    def restore_references(self, *, dry_run: bool) -> int:
-        """Read all records, put back the jobs that have lost their reference, and return their number."""
+    def restore_references(self, *, dry_run: bool) -> Counter[str]:
+        """Read all records, and put back the jobs that no fetch would reach. Return their number for each queue."""
         references = (reference for reference, _ in self.scan_items("HSCAN", self.keys.records))
         pages = chunks(references, PAGE_SIZE)
-        return sum(self.run_script("restore_references", int(dry_run), *page) for page in pages)
+        replies = (self.run_script("restore_references", int(dry_run), *page) for page in pages)
+        return Counter(queue.decode() for reply in replies for queue in reply)
 
     def reconcile_size(self, queue: str) -> int:
         """Recompute the number of jobs in a queue's subqueues, and return by how much the counter was wrong."""

@@ -34,6 +34,7 @@ class RunningJob:
     priority: int
     #: The reference to the job's record.
     reference: str = field(default="", repr=False)
+    weight: float = field(default=1.0, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)

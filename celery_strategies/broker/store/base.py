@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any, Literal
 
@@ -66,17 +66,6 @@ class BaseStore:
         [info] = self.connection.pipeline(("INFO", "memory"))
         match = isinstance(info, bytes) and re.search(rb"\nmaxmemory:(\d+)", info)
         return int(match[1]) if match else None
-
-    def describe_error(self, error: Exception, queues: Iterable[QueueSpec]) -> str:
-        """Return a readable cause of a failed call. For WRONGTYPE, find the offending key among those of *queues*."""
-        if "WRONGTYPE" in str(error):
-            for key in self.keys.kombu_lists(queues):
-                if (actual := self.connection.execute("TYPE", key).decode()) not in (
-                    "list",
-                    "none",
-                ):
-                    return f"the key {key} is a {actual}, not a list: rename or delete it"
-        return str(error).rstrip(".")
 
     def scan_items(
         self, command: Literal["HSCAN", "ZSCAN"], key: str

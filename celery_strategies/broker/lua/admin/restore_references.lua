@@ -1,14 +1,16 @@
--- Find records to which nothing refers, because a key was deleted from outside, and put their jobs back. A job that
--- has lost its reservation may have run, so it is kept as failed.
+-- Find records that no fetch would reach, because a key was deleted from outside, and put their jobs back. A job
+-- that has lost its reservation may have run, so it is kept as failed.
 -- ARGV: prefix, dry run (0 or 1), reference, ...
--- Returns: the number of such records
+-- Returns: the queue of each such record
 -- Safe to repeat: the second call finds the references.
 local call = require('commands').call
 local classifier = require('classifier')
 local failed_jobs = require('failed_jobs')
+local fair_share = require('fair_share')
 local jobs = require('jobs')
 local keys = require('keys')
 local limits = require('limits')
+local queues = require('queues')
 local reservations = require('reservations')
 local subqueues = require('subqueues')
 
@@ -18,18 +20,23 @@ local function is_in_place(job)
     return call('ZSCORE', jobs.get_set(job.queue, job.state), job.member)
   elseif job.state == models.RecordState.QUEUED then
     return call('ZSCORE', keys.jobs(job.queue, job.priority, job.subqueue), job.ref)
+      and fair_share.get_score(job.queue, job.priority, job.subqueue)
   elseif job.state == models.RecordState.OUTBOX then
     return call('LPOS', keys.outbox, job.ref)
   end
   return reservations.find(job.tag)
 end
 
--- Give a job a place again.
+-- Give a job its place again.
 local function restore(job)
   if job.member then
     call('ZADD', jobs.get_set(job.queue, job.state), '0', job.member)
   elseif job.state == models.RecordState.QUEUED then
-    subqueues.push(job, job.subqueue, {})
+    if call('ZSCORE', keys.jobs(job.queue, job.priority, job.subqueue), job.ref) then
+      subqueues.register(job.queue, job.priority, job.subqueue)
+    else
+      subqueues.push(job, job.subqueue, {})
+    end
   elseif job.state == models.RecordState.OUTBOX then
     classifier.enqueue_due(job)
   else
@@ -38,15 +45,18 @@ local function restore(job)
   end
 end
 
-local count = 0
+local lost, queue_names = {}, {}
 for i = 3, #ARGV do
   local job = jobs.get(ARGV[i])
   if job and not is_in_place(job) then
-    count = count + 1
-    if ARGV[2] == '0' then
-      restore(job)
-    end
+    lost[#lost + 1], queue_names[#lost + 1] = job, job.queue
+  end
+  if job and job.state == models.RecordState.QUEUED and ARGV[2] == '0' then
+    queues.enable_subqueues(job.queue) -- No heartbeat restores the lost options of a plain queue.
   end
 end
+for _, job in ipairs(ARGV[2] == '0' and lost or {}) do
+  restore(job)
+end
 limits.finish()
-return count
+return queue_names
