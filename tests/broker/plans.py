@@ -11,6 +11,7 @@ from celery_strategies.broker.models.queues import parse_rule
 from celery_strategies.settings import LimitRule, parse_concurrency
 from tests.broker.model import Job, Model
 from tests.broker.simulated_store import SimulatedStore, Snapshot
+from tests.support.records import parse_subqueue_key
 
 
 class Plans:
@@ -55,7 +56,7 @@ class Plans:
             job = self.model.jobs.get(name)
             if (
                 job
-                and self.store.keys.parse_jobs(key)
+                and parse_subqueue_key(key)
                 and job.tenant
                 and job.concurrency
                 and job.is_new

@@ -38,6 +38,7 @@ from tests.broker.model import Job, Model, State, scale_rule
 from tests.broker.plans import Plans
 from tests.broker.simulated_store import SimulatedStore, Snapshot
 from tests.broker.usage_model import UsageModel
+from tests.support.records import parse_subqueue_key
 
 START_MS = 1_800_000_000_000
 LEASE_MS, STANDBY_BACKOFF_MS, SUSPECT_DELAY_MS = 10_000, 3000, 1000
@@ -500,7 +501,7 @@ class Simulation:
             return True
         snapshot = self.store.take_snapshot()
         self._read_default_rules(snapshot)
-        location = self.store.keys.parse_jobs(dict(snapshot.messages).get(job.name, ""))
+        location = parse_subqueue_key(dict(snapshot.messages).get(job.name, ""))
         exhausted = location[2].limit if location else None
         assert exhausted in needed, f"{job} was throttled, but waits for none of {needed}"
         has_waiters = any(other.throttled_by == exhausted for other in model.select(State.QUEUED))
@@ -832,7 +833,7 @@ class Simulation:
             if job.queue == queue and job.state is State.SCHEDULED:
                 scheduled.append(job.tenant)
             elif job.queue == queue and job.state is State.QUEUED:
-                subqueue = keys.parse_jobs(key)
+                subqueue = parse_subqueue_key(key)
                 queued.append(subqueue[2].tenant if subqueue else job.tenant_header)
         count = partial(count_backlog, self.store, queue, PRIORITIES, tenant_header="fair_key")
         assert count(None) == (len(queued), len(scheduled), 0), f"wrong backlog of {queue}"
@@ -880,7 +881,7 @@ class Simulation:
             return
         subqueue: tuple[str | None, LimitId | None] = (self.model.get_tenant(job), None)
         if key != keys.kombu_list(job.queue, job.priority):
-            queue, priority, subqueue = keys.parse_jobs(key) or (None, None, subqueue)
+            queue, priority, subqueue = parse_subqueue_key(key) or (None, None, subqueue)
             assert (queue, priority) == (job.queue, job.priority), f"{job} is in {key!r}"
         if job.is_migrated:
             job.tenant = subqueue[0]

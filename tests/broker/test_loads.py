@@ -12,7 +12,7 @@ from dataclasses import replace
 import pytest
 
 from celery_strategies.broker.constants import INHERITED_HEADER
-from celery_strategies.broker.models import LimitId, SubqueueId, TaskLimit
+from celery_strategies.broker.models import LimitId, TaskLimit
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, Slot, build_message
@@ -196,7 +196,7 @@ def test_every_job_runs_after_a_key_was_deleted(fleet: Fleet, key: str):
     fleet.publish("a*4 b*4")
     assert fleet.fetch(4) == "a1 b1 a2 b2"
     fleet.client.delete(f"strategies:{{jobs}}:{key}")
-    fleet.store.reindex_subqueues("jobs", [(0, SubqueueId(each)) for each in "ab"], dry_run=False)
+    fleet.store.restore_references(dry_run=False)
     assert sorted(fleet.drain().split()) == ["a3", "a4", "b3", "b4"]
     fleet.ack("a1 b1 a2 b2")
     assert not fleet.client.exists(KEYS.subqueues("jobs", 0), KEYS.loads("jobs", 0))

@@ -92,9 +92,8 @@ class Cancellation:
             listed += [job for job in batch if not job.stored.record]
         # A stock worker may take a job from Kombu's list first, and does not read the revokes in Redis.
         self._broadcast(job.id for job in listed if job.stored.job_list)
-        if moved := self._remove_waiting(
-            listed
-        ):  # An operator may have put them into another list.
+        # An operator may have put them into another list.
+        if moved := self._remove_waiting(listed):
             selector = self._select_again(moved, UNFINISHED_STATES)
             self._remove_waiting(list(Search(self._app, self._store, selector)))
         for left in chunks(iter(task_ids), BATCH_SIZE):

@@ -208,6 +208,10 @@ class StoreSearch:
         """Return the options of a queue. A plain one has none in Redis."""
         return self.options.get(queue, QueueOptions())
 
+    def is_ordered(self, queue: str) -> bool:
+        """Return whether a queue, or each of its tenants, runs its jobs in order."""
+        return self.get_options(queue).ordered or self.get_options(queue).single_active
+
     def has_consumers(self, queue: str) -> bool:
         """Return whether a live worker with ``-P strategies`` consumes a queue."""
         return any(worker.is_alive and queue in worker.queues for worker in self.workers)
