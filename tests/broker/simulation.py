@@ -827,7 +827,7 @@ class Simulation:
     def _check_backlog(self, snapshot: Snapshot) -> None:
         """Check the counts of one queue, and of one of its tenants. Both take turns, to keep the test fast."""
         queue, tenant = next(self._backlogs)
-        keys, queued, scheduled = self.store.keys, [], []
+        queued, scheduled = [], []
         for name, key in snapshot.messages:
             job = self.model.jobs[name]
             if job.queue == queue and job.state is State.SCHEDULED:

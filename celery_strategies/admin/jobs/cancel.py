@@ -118,8 +118,10 @@ class Cancellation:
         later = set()
         if self._selector.root_id:  # A job that runs to its end publishes the next steps.
             later = {each for job in jobs for each in find_later_steps(self._app, job)}
+        ttl, max_ids = REVOKE_RETENTION
         for part in self._search.parts:
-            part.store.revoke([*later, *(job.id for job in jobs)], *REVOKE_RETENTION)
+            part.store.revoke(list(later), 2 * ttl, max_ids)  # That job may first run for hours.
+            part.store.revoke([job.id for job in jobs], ttl, max_ids)
         self._operation.changed += len(jobs)
         # Only the first of them is ever published, and callers wait for the last.
         for task_id in later:

@@ -121,12 +121,15 @@ class Operation:
                 part.store.close()  # The interrupted call may have left a reply unread.
             raise
         finally:
-            for part, queue in self.search.places:
-                # Without consumers, nobody else would take what a killed operation has adopted.
-                if queue in part.adopted or not part.has_consumers(queue):
-                    unadopt(part.store, queue)
-                if part.is_ordered(queue):
-                    end_holds(part.store, queue, self.search.selector.tenant)
+            self._release_queues()
+
+    def _release_queues(self) -> None:
+        """Return the adopted jobs, and let ordered sequences go on. That also cleans up after a killed operation."""
+        for part, queue in self.search.places:
+            if queue in part.adopted or not part.has_consumers(queue):
+                unadopt(part.store, queue)
+            if part.is_ordered(queue):
+                end_holds(part.store, queue, self.search.selector.tenant)
 
     def _get_result(self) -> OperationResult:
         """Return the counts so far."""
