@@ -21,6 +21,7 @@ from tests.broker.model import Job, State, scale_rule
 from tests.broker.preemption_model import PreemptionModel
 from tests.broker.simulated_store import SimulatedStore
 from tests.broker.simulation import Delivery, Simulation, Worker, get_name
+from tests.support.records import parse_subqueue_key
 
 #: In seconds. A revoke outlasts every simulation.
 TIME_SLICE, REVOKE_TTL = 0.3, 10**7
@@ -248,7 +249,7 @@ class LongJobSimulation(Simulation):
         """Check that a job could not resume, and make it the first of its tenant that waits for the limit."""
         job, snapshot = worker.deliveries.pop(slot).job, self.store.take_snapshot()
         self._read_default_rules(snapshot)
-        location = self.store.keys.parse_jobs(dict(snapshot.messages).get(job.name, ""))
+        location = parse_subqueue_key(dict(snapshot.messages).get(job.name, ""))
         limit = job.throttled_by = location[2].limit if location else None
         states = [self.model.limits[LimitId.for_task(each.name)] for each in job.limits]
         is_paused = any(

@@ -272,6 +272,8 @@ class RandomRun(LongJobSimulation):
             self.put_back(worker, slot)
             self.follow_outbox()
         self.caller_dies = False
+        if self.chance(0.3):
+            self.wait(10)
 
     def put_back(self, worker: Worker, slot: int) -> None:
         """End a running job in one of the ways after which it waits again."""
@@ -466,9 +468,9 @@ class RandomRun(LongJobSimulation):
             assert adopt(self.store, queue, priority, self.random.randint(1, 6)) == 0
             self.check()
         if self.chance(0.6):
-            self.log("unadopt", queue, priority)
+            self.log("unadopt", queue)
             self.store.loses_next_reply, self.caller_dies = False, self.chance(0.3)
-            unadopt(self.store, queue, priority)
+            unadopt(self.store, queue)
             self.follow_outbox()
         self.store.loses_next_reply = self.caller_dies = False
 

@@ -10,6 +10,7 @@ from kombu import Connection
 from celery_strategies.broker.models import QueueSpec, RequeueReason, SubqueueId, WorkerInfo
 from celery_strategies.broker.operations.store import open_store
 from tests.broker.fleet import FAIR, Fleet, Slot, build_message
+from tests.support.records import parse_subqueue_key
 
 QUEUES = ("plain", "a b", "größe✓", "{a}", "a}:b{", "eu:mail", "v:3x", "a*[b]?", "%s%d", 'a"\\b')
 PRIORITIES = (0, 3, 9)
@@ -43,7 +44,7 @@ def test_a_job_returns_to_the_list_that_kombu_published_it_to(redis, prefix, sep
                 store.set_queue_options(queue, FAIR)
                 store.classify("worker", QueueSpec(queue, PRIORITIES))
                 assert {(queue, priority, SubqueueId(queue)) for priority in PRIORITIES} <= {
-                    store.keys.parse_jobs(key) for key in redis.client.scan_iter(_type="zset")
+                    parse_subqueue_key(key) for key in redis.client.scan_iter(_type="zset")
                 }
             slots = [Slot(store, "worker", index, [queue], "priority") for index in range(4)]
             assert [slot.fetch() for slot in slots] == [queue, queue, queue, None]

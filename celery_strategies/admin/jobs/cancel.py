@@ -92,9 +92,8 @@ class Cancellation:
             listed += [job for job in batch if not job.stored.record]
         # A stock worker may take a job from Kombu's list first, and does not read the revokes in Redis.
         self._broadcast(job.id for job in listed if job.stored.job_list)
-        if moved := self._remove_waiting(
-            listed
-        ):  # An operator may have put them into another list.
+        # An operator may have put them into another list.
+        if moved := self._remove_waiting(listed):
             selector = self._select_again(moved, UNFINISHED_STATES)
             self._remove_waiting(list(Search(self._app, self._store, selector)))
         for left in chunks(iter(task_ids), BATCH_SIZE):
@@ -119,8 +118,10 @@ class Cancellation:
         later = set()
         if self._selector.root_id:  # A job that runs to its end publishes the next steps.
             later = {each for job in jobs for each in find_later_steps(self._app, job)}
+        ttl, max_ids = REVOKE_RETENTION
         for part in self._search.parts:
-            part.store.revoke([*later, *(job.id for job in jobs)], *REVOKE_RETENTION)
+            part.store.revoke(list(later), 2 * ttl, max_ids)  # That job may first run for hours.
+            part.store.revoke([job.id for job in jobs], ttl, max_ids)
         self._operation.changed += len(jobs)
         # Only the first of them is ever published, and callers wait for the last.
         for task_id in later:

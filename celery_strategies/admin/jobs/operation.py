@@ -9,16 +9,15 @@ from itertools import chain
 from typing import TypeAlias
 
 from celery import Celery
-from celery.utils.functional import chunks
 
-from celery_strategies.admin.jobs.search import SUBQUEUES_PER_READ, Search, StoreSearch
+from celery_strategies.admin.jobs.search import Search, StoreSearch
 from celery_strategies.admin.models import Job, JobSelector, OperationResult
 from celery_strategies.admin.snapshot import FINISHED_STATES, QUEUED_STATES, JobState
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.audit import Actor
-from celery_strategies.broker.operations.editing import Edit, adopt, apply_edits, unadopt
-from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH, get_subqueue_index
+from celery_strategies.broker.operations.editing import Edit, adopt, apply_edits, end_holds, unadopt
+from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
 
@@ -122,20 +121,15 @@ class Operation:
                 part.store.close()  # The interrupted call may have left a reply unread.
             raise
         finally:
-            for part, queue in self.search.places:
-                # Without consumers, nobody else would take what a killed operation has adopted.
-                if queue in part.adopted or not part.has_consumers(queue):
-                    unadopt(part.store, queue)
-                self._end_holds(part, queue)
+            self._release_queues()
 
-    def _end_holds(self, part: StoreSearch, queue: str) -> None:
-        """Let the ordered sequences go on whose first job this operation has removed, or a killed one."""
-        options, tenant = part.get_options(queue), self.search.selector.tenant
-        if options.ordered or options.single_active:
-            index = get_subqueue_index(part.store, queue, [tenant, None] if tenant else ())
-            throttled = ((each.priority, each.subqueue) for each in index if each.throttled_by)
-            for batch in chunks(throttled, SUBQUEUES_PER_READ):
-                part.store.reindex_subqueues(queue, batch)
+    def _release_queues(self) -> None:
+        """Return the adopted jobs, and let ordered sequences go on. That also cleans up after a killed operation."""
+        for part, queue in self.search.places:
+            if queue in part.adopted or not part.has_consumers(queue):
+                unadopt(part.store, queue)
+            if part.is_ordered(queue):
+                end_holds(part.store, queue, self.search.selector.tenant)
 
     def _get_result(self) -> OperationResult:
         """Return the counts so far."""
@@ -183,12 +177,11 @@ class Operation:
 
     def _edit_queue(self, part: StoreSearch, queue: str) -> None:
         """Change the selected jobs of a queue that are queued or scheduled, each tenant's in their order."""
-        options = part.get_options(queue)
         for batch in chain(part.iter_waiting(queue), part.iter_set_aside(queue)):
             edits = self._plan(batch)
             job_list = batch[0].stored.job_list if edits else None
             # Without the job that blocks an ordered sequence, workers would take the jobs behind it.
-            if job_list and job_list.throttled_by and (options.ordered or options.single_active):
+            if job_list and job_list.throttled_by and part.is_ordered(queue):
                 edits = [(job, edit._replace(holds=True)) for job, edit in edits]
             self._apply(edits)
 

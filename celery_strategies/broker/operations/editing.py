@@ -30,7 +30,7 @@ class Edit(NamedTuple):
     #: The queue at whose back the replacement goes. None treats it as a job of the same queue that has come due.
     queue: str | None = None
     priority: int = 0
-    #: Let a throttled job's ordered sequence wait as if the job were still there, or until ``reindex_subqueues``.
+    #: Let a throttled job's ordered sequence wait as if the job were still there, or until ``end_holds``.
     holds: bool = False
 
     def encode(self) -> tuple[Argument | None, ...]:
@@ -65,6 +65,13 @@ def _split(edits: Iterable[Edit]) -> Iterator[list[Edit]]:
             batch, size, depth = [], 0, 0
     if batch:
         yield batch
+
+
+def end_holds(store: Store, queue: str, tenant: str | None) -> None:
+    """Let the ordered sequences of a queue, or of one tenant, go on whose first job an edit has removed."""
+    for each in get_subqueue_index(store, queue, [tenant, None] if tenant else ()):
+        if each.throttled_by:
+            store.run_script("end_hold", queue, each.priority, each.subqueue.encode())
 
 
 def adopt(store: Store, queue: str, priority: int, count: int) -> int:
