@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
-from celery_strategies.broker.models import JobRecord, RecordState
+from celery_strategies.broker.models import JobRecord, RecordState, SubqueueId
 from tests.support.redis_server import RedisServer
 
 
@@ -20,3 +21,9 @@ def get_records(redis: RedisServer, state: str, prefix: str = "") -> list[JobRec
     ]
     found = [each for each in records if each.state is RecordState(state)]
     return sorted(found, key=lambda each: each.fields.get("member", ""))
+
+
+def parse_subqueue_key(key: str) -> tuple[str, int, SubqueueId] | None:
+    """Return the queue, priority and subqueue in the key of a subqueue, else None."""
+    match = re.search(r"strategies:\{(.+?)\}:jobs:(\d):(.*)", key, re.DOTALL)
+    return (match[1], int(match[2]), SubqueueId.parse(match[3])) if match else None

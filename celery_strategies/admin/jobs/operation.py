@@ -16,7 +16,7 @@ from celery_strategies.admin.snapshot import FINISHED_STATES, QUEUED_STATES, Job
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.audit import Actor
-from celery_strategies.broker.operations.editing import Edit, adopt, apply_edits, unadopt
+from celery_strategies.broker.operations.editing import Edit, adopt, apply_edits, end_holds, unadopt
 from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
@@ -103,17 +103,15 @@ class Operation:
         full, only some get a record. *step* is then called again after each further batch, since it may make room.
         """
         left: dict[tuple[StoreSearch, str, int], int] = {}
-        for part in self.search.parts:
-            for queue in self.search.queues:
-                lists = part.get_kombu_lists(queue)
-                is_sorted = part.get_options(queue).tenant_header and part.has_consumers(queue)
-                if any(is_sorted or each.length > MAX_EDITED_LENGTH for each in lists):
-                    left |= {(part, queue, each.priority): each.length for each in lists}
-                    part.adopted.add(queue)
+        for part, queue in self.search.places:
+            lists = part.get_kombu_lists(queue)
+            is_sorted = part.get_options(queue).tenant_header and part.has_consumers(queue)
+            if any(is_sorted or each.length > MAX_EDITED_LENGTH for each in lists):
+                left |= {(part, queue, each.priority): each.length for each in lists}
+                part.adopted.add(queue)
         try:
             while True:
-                for part, queue, priority in left:
-                    count = left[part, queue, priority]
+                for (part, queue, priority), count in left.items():
                     left[part, queue, priority] = adopt(part.store, queue, priority, count)
                 step()
                 if not any(left.values()):
@@ -123,8 +121,15 @@ class Operation:
                 part.store.close()  # The interrupted call may have left a reply unread.
             raise
         finally:
-            for part, queue, priority in left:
-                unadopt(part.store, queue, priority)
+            self._release_queues()
+
+    def _release_queues(self) -> None:
+        """Return the adopted jobs, and let ordered sequences go on. That also cleans up after a killed operation."""
+        for part, queue in self.search.places:
+            if queue in part.adopted or not part.has_consumers(queue):
+                unadopt(part.store, queue)
+            if part.is_ordered(queue):
+                end_holds(part.store, queue, self.search.selector.tenant)
 
     def _get_result(self) -> OperationResult:
         """Return the counts so far."""
@@ -154,15 +159,14 @@ class Operation:
 
     def _edit_all(self) -> None:
         """Change the selected jobs of all queues. Of the finished ones, only those that exist now."""
-        places = [(part, queue) for part in self.search.parts for queue in self.search.queues]
         finished = [
-            part.iter_set(queue, state, part.get_last(queue, state))
-            for part, queue in places
+            part.iter_set(queue, state, earliest_first=True)
+            for part, queue in self.search.places
             for state in FINISHED_STATES
         ]
 
         def edit_waiting() -> None:
-            for part, queue in places:
+            for part, queue in self.search.places:
                 self._edit_queue(part, queue)
 
         self._plan(self.search.iter_running())
@@ -173,21 +177,13 @@ class Operation:
 
     def _edit_queue(self, part: StoreSearch, queue: str) -> None:
         """Change the selected jobs of a queue that are queued or scheduled, each tenant's in their order."""
-        options, blockers = part.get_options(queue), []
-        for batch in part.iter_waiting(queue):
+        for batch in chain(part.iter_waiting(queue), part.iter_set_aside(queue)):
             edits = self._plan(batch)
             job_list = batch[0].stored.job_list if edits else None
-            is_first = (
-                job_list and job_list.throttled_by and (options.ordered or options.single_active)
-            )
-            # Deleting the job that blocks an ordered sequence would let workers take the jobs behind it.
-            if is_first and edits[0][1].replacement is None:
-                blockers += edits
-            else:
-                self._apply(edits)
-        self._apply(blockers)
-        for batch in part.iter_set_aside(queue):
-            self._apply(self._plan(batch))
+            # Without the job that blocks an ordered sequence, workers would take the jobs behind it.
+            if job_list and job_list.throttled_by and part.is_ordered(queue):
+                edits = [(job, edit._replace(holds=True)) for job, edit in edits]
+            self._apply(edits)
 
     def _plan(self, jobs: Iterable[Job]) -> list[tuple[Job, Edit]]:
         """Return the edits for some jobs, and note those that are skipped."""

@@ -3,6 +3,7 @@
 --   stops     true if the job has stopped its ordered sequence. Such a job is never dropped.
 --   redacted  true if it was kept only for that, without its arguments
 --   attempts  how often a slot has claimed it for Celery's failure path
+local budget = require('budget')
 local call = require('commands').call
 local clock = require('clock')
 local finished = require('finished')
@@ -71,6 +72,7 @@ end
 -- still release the reservation.
 function failed_jobs.add(reservation, job, failure, stats_entry)
   local queue, worker_id, message = job.queue, reservations.parse_tag(job.tag), jobs.get_message(job)
+  budget.spend(message)
   if (stats_entry or '') ~= '' then
     stats.record(queue, stats_entry, job.subqueue)
   else
@@ -91,7 +93,8 @@ function failed_jobs.add(reservation, job, failure, stats_entry)
   if failure.cause == models.FailureCause.REPORTED then
     failed_jobs.keep(job, true)
   else
-    call('ZADD', keys.unreported(queue), 0, job.ref)
+    -- The score is when the job may be claimed. This one has passed on any clock, and keeps the order of the failures.
+    call('ZADD', keys.unreported(queue), clock.now_us - 2 ^ 53, job.ref)
     finished.trim(queue)
   end
 end
