@@ -136,7 +136,6 @@ REPORTS: list[tuple[str, ...]] = [
         "kombu#1800",
         "A late ack or requeue does not affect the job's new holder.",
         "tests/broker/test_redelivery.py::test_a_late_call_of_the_former_holder_leaves_the_new_holder_its_job",
-        "tests/broker/test_reservations.py::test_kombu_publishes_and_restores_a_reserved_message",
     ),
     (
         "kombu#1405, PR#1444",

@@ -9,35 +9,26 @@ from dataclasses import replace
 
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.operations.queries import get_time
-from celery_strategies.broker.operations.workers import Worker, get_workers
+from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
 
-#: In seconds: the longest wait for heartbeats, the time between two looks, and the delay from which one is late.
-MAX_WAIT, POLL_INTERVAL, MAX_DELAY = 15, 0.1, 1
-#: Seconds in which Redis learns that a worker was told to stop.
-STOP_DELAY = 2
+#: In seconds: the longest wait for heartbeats, the time between two looks, and the time in which Redis learns that a
+#: worker was told to stop.
+MAX_WAIT, POLL_INTERVAL, STOP_DELAY = 15, 0.1, 2
 
 
 def await_heartbeats(store: PartitionStore) -> None:
-    """Wait until each worker that may just have been killed has sent a heartbeat, or its lease has ended.
+    """Wait until each worker has sent another heartbeat, or its lease has ended.
 
-    No stock worker recovers its jobs later. Those are the workers that are late, and the stopping ones with jobs.
-    A worker that has just been told to stop also gets a moment to report that.
+    A worker may just have been told to stop. Or it was just killed, and no stock worker would recover its jobs later.
     """
-    began_at, start = time.monotonic(), get_time(store)
-
-    def is_in_doubt(worker: Worker) -> bool:
-        if worker.is_alive and not worker.stopping and time.monotonic() < began_at + STOP_DELAY:
-            return True
-        is_late = start - worker.last_heartbeat > worker.heartbeat_interval + MAX_DELAY
-        is_finishing = worker.stopping and bool(worker.running_jobs)
-        return worker.is_alive and worker.last_heartbeat < start and (is_late or is_finishing)
-
-    while any(map(is_in_doubt, get_workers(store, get_time(store)))):
-        if time.monotonic() > began_at + MAX_WAIT:
-            return
+    deadline, start = time.monotonic() + MAX_WAIT, get_time(store)
+    while time.monotonic() < deadline and any(
+        worker.is_alive and worker.last_heartbeat < start + (0 if worker.stopping else STOP_DELAY)
+        for worker in get_workers(store, get_time(store))
+    ):
         time.sleep(POLL_INTERVAL)
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from celery import Celery
 
+from celery_strategies.admin import rollback
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.jobs import custom_states
 from celery_strategies.broker.models import (
@@ -46,8 +47,9 @@ class FakeWorker:
 
 
 @pytest.fixture
-def fake_worker(store: Store) -> Callable[..., FakeWorker]:
+def fake_worker(store: Store, monkeypatch: pytest.MonkeyPatch) -> Callable[..., FakeWorker]:
     """Register a fake worker: ``fake_worker("web1", "alerts jobs", slots=2)``."""
+    monkeypatch.setattr(rollback, "MAX_WAIT", 0)  # It sends no further heartbeat.
 
     def register(
         name: str = "web1", queues: str = "jobs", slots: int = 4, **fields: Any

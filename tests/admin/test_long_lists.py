@@ -128,6 +128,19 @@ def test_repeating_a_killed_edit_returns_the_rest_to_where_stock_workers_see_the
     assert [get_number(raw) for raw in reversed(redis.client.lrange("jobs", 0, -1))] == WANTED
 
 
+@pytest.mark.parametrize("other", ["delete", "cancel"])
+def test_an_edit_misses_nothing_when_another_one_of_the_same_list_ends(app, redis, other):
+    redis.client.lpush("jobs", *map(build_message, range(COUNT)))
+    others = [getattr(Client(app), other)]
+
+    def run_other(changed):
+        if others:
+            others.pop()(JobSelector(queue="jobs", task="absent"))
+
+    assert Client(app).delete(UNWANTED, on_progress=run_other).changed == COUNT // 3
+    assert [get_number(raw) for raw in reversed(redis.client.lrange("jobs", 0, -1))] == WANTED
+
+
 def test_ctrl_c_returns_the_adopted_jobs_to_where_stock_workers_see_them(app, store, redis):
     redis.client.lpush("jobs", *map(build_message, range(COUNT)))
 

@@ -81,8 +81,6 @@ def test_the_late_acknowledged_job_of_a_killed_worker_is_handed_over(
     if is_stopping:
         stop(app, worker)
     worker.crash()
-    if not is_stopping:  # Until then, the rollback is refused because the queue has a consumer.
-        wait_until(lambda: not get_registered(app).is_alive, "the lease has ended")
     Client(app).roll_back()
     assert redis.client.llen("jobs") == 1
     assert not get_worker_keys(redis)

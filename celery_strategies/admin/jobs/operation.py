@@ -16,7 +16,14 @@ from celery_strategies.admin.snapshot import FINISHED_STATES, QUEUED_STATES, Job
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.audit import Actor
-from celery_strategies.broker.operations.editing import Edit, adopt, apply_edits, end_holds, unadopt
+from celery_strategies.broker.operations.editing import (
+    Edit,
+    adopt,
+    apply_edits,
+    count_unadopted,
+    end_holds,
+    unadopt,
+)
 from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
@@ -99,29 +106,40 @@ class Operation:
     def run_with_records(self, step: Callable[[], None]) -> None:
         """Give records to the messages that cannot be edited in Kombu's lists, and call *step*.
 
-        Those are the messages of a long list, and those that workers are about to take for their tenants. If Redis is
-        full, only some get a record. *step* is then called again after each further batch, since it may make room.
+        Those are the messages of a long list, and those that workers are about to take for their tenants. *step* is
+        called again if another operation has meanwhile returned jobs to those lists.
         """
-        left: dict[tuple[StoreSearch, str, int], int] = {}
-        for part, queue in self.search.places:
-            lists = part.get_kombu_lists(queue)
-            is_sorted = part.get_options(queue).tenant_header and part.has_consumers(queue)
-            if any(is_sorted or each.length > MAX_EDITED_LENGTH for each in lists):
-                left |= {(part, queue, each.priority): each.length for each in lists}
-                part.adopted.add(queue)
         try:
-            while True:
-                for (part, queue, priority), count in left.items():
-                    left[part, queue, priority] = adopt(part.store, queue, priority, count)
-                step()
-                if not any(left.values()):
-                    break
+            returned = None
+            while returned != (returned := self._count_unadopted()):
+                self._adopt_and_call(step)
         except BaseException:
             for part in self.search.parts:
                 part.store.close()  # The interrupted call may have left a reply unread.
             raise
         finally:
             self._release_queues()
+
+    def _count_unadopted(self) -> int:
+        """Return a number that grows whenever an operation returns jobs of the searched queues to Kombu's lists."""
+        return sum(count_unadopted(part.store, queue) for part, queue in self.search.places)
+
+    def _adopt_and_call(self, step: Callable[[], None]) -> None:
+        """Adopt the messages, and call *step*. In a full Redis, do so in batches, since *step* may make room."""
+        left: dict[tuple[StoreSearch, str, int], int] = {}
+        for part, queue in self.search.places:
+            part.adopted.discard(queue)
+            lists = part.get_kombu_lists(queue)
+            is_sorted = part.get_options(queue).tenant_header and part.has_consumers(queue)
+            if any(is_sorted or each.length > MAX_EDITED_LENGTH for each in lists):
+                left |= {(part, queue, each.priority): each.length for each in lists}
+                part.adopted.add(queue)
+        while True:
+            for (part, queue, priority), count in left.items():
+                left[part, queue, priority] = adopt(part.store, queue, priority, count)
+            step()
+            if not any(left.values()):
+                return
 
     def _release_queues(self) -> None:
         """Return the adopted jobs, and let ordered sequences go on. That also cleans up after a killed operation."""

@@ -88,6 +88,11 @@ def adopt(store: Store, queue: str, priority: int, count: int) -> int:
     return count
 
 
+def count_unadopted(store: Store, queue: str) -> int:
+    """Return how many jobs of a queue :func:`unadopt` has ever returned."""
+    return int(store.connection.execute("HGET", store.keys.state(queue), "unadopted") or 0)
+
+
 def unadopt(store: Store, queue: str) -> None:
     """Return the adopted jobs of a queue without tenants to Kombu's lists, where stock workers see them."""
     for priority in {each.priority for each in get_subqueue_index(store, queue, [None])}:

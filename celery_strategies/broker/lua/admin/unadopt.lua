@@ -27,6 +27,9 @@ for _, ref in ipairs(call('ZREVRANGEBYSCORE', key, '+inf', constants.DUE_BELOW, 
   subqueues.return_to_kombu(job, true)
   moved = moved + 1
 end
+if moved > 0 then
+  call('HINCRBY', keys.state(queue), 'unadopted', moved) -- Another edit that still runs may have missed these.
+end
 subqueues.unlist_if_empty(queue, priority, ids.NO_TENANT)
 limits.finish()
 return moved
