@@ -82,7 +82,7 @@ PERMANENT_KEYS = (
 )
 PERMANENT_FIELDS = (
     r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
-    r"|priorities|(succeeded|evictable|protected)_bytes"
+    r"|unadopted|priorities|(succeeded|evictable|protected)_bytes"
 )
 
 #: The simulation replaces the time itself.
