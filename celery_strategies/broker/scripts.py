@@ -58,7 +58,6 @@ flags = {{ 'allow-oom', 'allow-cross-slot-keys' }},
 callback = function(call_keys, call_arguments)
 KEYS, ARGV = call_keys, call_arguments
 copy_globals()
-begin_call()
 {body}end }})
 """
 #: A function finds a global slowly, through a metatable. Most globals do not exist yet while a library is loaded, so
@@ -93,7 +92,7 @@ class Script(NamedTuple):
 def load_script(name: str, kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
     """Return ``<name>.lua``, preceded by the prelude and by every module that it needs."""
     first_write = _PRODUCER_WRITE + _FIRST_WRITE if name in PRODUCER_SCRIPTS else _FIRST_WRITE
-    return _bundle(first_write, f"begin_call()\n{read_source(name)}", kombu_names)
+    return _bundle(first_write, _build_body(name), kombu_names)
 
 
 @cache
@@ -102,9 +101,17 @@ def load_library(kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
 
     The caller must define ``FUNCTION_PREFIX`` before the code. It begins the name of each function.
     """
-    bodies = {name: read_source(name) for name in FUNCTION_SCRIPTS} | {"ping": ""}
+    bodies = {name: _build_body(name) for name in FUNCTION_SCRIPTS} | {"ping": ""}
     functions = (_FUNCTION.format(name=name, body=body) for name, body in bodies.items())
     return _bundle(_LIBRARY_OPENING, "".join(functions), kombu_names)
+
+
+def _build_body(name: str) -> str:
+    """Return the text of a script between the prelude's ``begin_call()`` and ``end_call()``."""
+    source = read_source(name)
+    if "\nend_call()" not in source:
+        source = f"return end_call((function()\n{source}end)())\n"
+    return f"begin_call()\n{source}"
 
 
 def _bundle(opening: str, body: str, kombu_names: KombuNames) -> Script:

@@ -11,7 +11,6 @@ local finished = require('finished')
 local ids = require('ids')
 local jobs = require('jobs')
 local keys = require('keys')
-local limits = require('limits')
 local messages = require('messages')
 local queues = require('queues')
 local subqueues = require('subqueues')
@@ -94,5 +93,4 @@ for i = 2, #ARGV, ARGUMENTS_PER_JOB do
     end
   end
 end
-limits.finish()
 return results

@@ -2,8 +2,6 @@
 -- ARGV: prefix, queue, priority, subqueue
 -- Returns: nil
 -- Safe to repeat: a subqueue with jobs stays.
-local limits = require('limits')
 local subqueues = require('subqueues')
 
 subqueues.unlist_if_empty(ARGV[2], ARGV[3], ARGV[4])
-limits.finish()

@@ -3,7 +3,6 @@
 -- Returns: {jobs deleted, unique keys freed}
 -- Safe to repeat: call it until both numbers are 0.
 local backlog = require('backlog')
-local limits = require('limits')
 local unique = require('unique')
 
 local KEYS_PER_CALL = 500
@@ -14,5 +13,4 @@ if freed == KEYS_PER_CALL then
   return { 0, freed }
 end
 local deleted = backlog.delete_batch(ARGV[2], ARGV[3], tonumber(ARGV[4]))
-limits.finish()
 return { deleted, freed }

@@ -9,7 +9,6 @@ local failed_jobs = require('failed_jobs')
 local fair_share = require('fair_share')
 local jobs = require('jobs')
 local keys = require('keys')
-local limits = require('limits')
 local queues = require('queues')
 local reservations = require('reservations')
 local subqueues = require('subqueues')
@@ -58,5 +57,4 @@ end
 for _, job in ipairs(ARGV[2] == '0' and lost or {}) do
   restore(job)
 end
-limits.finish()
 return queue_names

@@ -10,7 +10,6 @@ local budget = require('budget')
 local commands = require('commands')
 local fair_share = require('fair_share')
 local keys = require('keys')
-local limits = require('limits')
 local scheduled = require('scheduled')
 local subqueues = require('subqueues')
 local unique = require('unique')
@@ -55,7 +54,6 @@ for priority = 0, constants.LAST_PRIORITY do
     subqueues.unlist_if_empty(queue, priority, subqueue)
   end
 end
-limits.finish()
 moved = moved + scheduled.drain(queue, math.huge, batch_size - moved, subqueues.return_to_kombu)
 local freed = moved == 0 and unique.release_queued(queue, batch_size) or 0
 return { moved, freed }

@@ -2,6 +2,4 @@
 -- ARGV: prefix, queue, options (JSON; QueueOptions in `models`)
 -- Returns: 1 if unblock_tenants.lua must run next, else 0
 -- Safe to repeat: the call only overwrites state.
-local needs_unblock = require('declarations').apply(ARGV[2], ARGV[3])
-require('limits').finish()
-return needs_unblock and 1 or 0
+return require('declarations').apply(ARGV[2], ARGV[3]) and 1 or 0

@@ -7,7 +7,6 @@ local call = require('commands').call
 local ids = require('ids')
 local jobs = require('jobs')
 local keys = require('keys')
-local limits = require('limits')
 local queues = require('queues')
 local subqueues = require('subqueues')
 
@@ -28,5 +27,4 @@ for _, ref in ipairs(call('ZREVRANGEBYSCORE', key, '+inf', constants.DUE_BELOW, 
   moved = moved + 1
 end
 subqueues.unlist_if_empty(queue, priority, ids.NO_TENANT)
-limits.finish()
 return moved

@@ -13,7 +13,7 @@ local STRICTNESS_SCALE = 1e13
 -- Replace the configured options of a queue with `encoded` (JSON) and wake its workers, unless they are already stored.
 -- Pauses and overrides stay. Returns `needs_unblock`, which is truthy (true or 'in progress') if unblock_tenants.lua
 -- must run. That is stored too, because the reply may be lost. The queue's consumers other than `worker_id`, which may
--- be nil, then register again. The caller must call limits.finish().
+-- be nil, then register again.
 function declarations.apply(queue, encoded, worker_id)
   local stored = call('HGET', keys.queues, queue)
   local previous, digest = commands.decode(stored, keys.queues), encoded ~= '{}' and redis.sha1hex(encoded) or nil

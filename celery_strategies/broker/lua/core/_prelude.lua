@@ -4,7 +4,7 @@
 -- In the library, a module runs once and then serves all calls, whatever their database and key prefix. So a module
 -- must not change its own variables, and its top level must not read ARGV, a key's name or the clock. Whatever belongs
 -- to one call is a field of `this_call`, which the module that owns the field creates when it needs it.
--- luacheck: ignore begin_call key_root load_module require require_lazily this_call
+-- luacheck: ignore begin_call end_call key_root load_module require require_lazily this_call
 local this_call, key_root
 
 -- Forget the previous call.
@@ -22,6 +22,17 @@ local function require(name)
     loaded[name] = module
   end
   return module
+end
+
+-- Unblock the waiters of the limits that the call has changed, wake workers, and pass on the script's reply. This
+-- follows every script that does not call it itself. A module that has put off such work is already loaded.
+local function end_call(reply)
+  if this_call.changed_limits then
+    loaded.limits.finish()
+  elseif this_call.activated_queues then
+    loaded.fair_share.wake_workers()
+  end
+  return reply
 end
 
 local stand_ins = {}

@@ -122,7 +122,6 @@ function registration.register(worker_id, request)
     competitors = count_consumers(consumed) - 1,
   }
   call('HSET', keys.worker(worker_id), 'registration', cjson.encode(result))
-  require('limits').finish() -- New slots may have raised a percent limit.
   return result, queues_to_unblock
 end
 

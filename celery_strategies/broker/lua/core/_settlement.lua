@@ -46,7 +46,7 @@ end
 
 -- Delete a reservation, and release its limits and its hold on a single-active queue. A job that has
 -- not `started` is refunded to its rate limits and to its tenant's share (but see UNSTARTED_JOBS_PER_TURN). A started
--- job is charged for its run time if the queue shares by time. The caller must call limits.finish() to unblock waiters.
+-- job is charged for its run time if the queue shares by time.
 function settlement.release(reservation, started)
   local worker_id, slot = reservations.parse_tag(reservation.tag)
   if reservation.unique then
@@ -62,7 +62,7 @@ end
 
 -- Release everything that a started job holds, including its unique key, but keep the reservation and the record. The
 -- job then holds up no other, and its slot can still record the outcome. Only a sequence that stops at a failure waits
--- for that outcome. The caller must call limits.finish().
+-- for that outcome.
 function settlement.detach(reservation)
   require('unique').finish(reservation, true)
   release_holds(reservation, true)

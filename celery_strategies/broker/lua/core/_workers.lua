@@ -58,8 +58,7 @@ local function leave_queue(worker_id, queue)
 end
 
 -- Register a worker as a consumer of exactly these queues, with its consumer priority and its number of slots. For each
--- new queue, requests a timer review. `missed_heartbeat` says that its heartbeat
--- is late. The caller must call limits.finish().
+-- new queue, requests a timer review. `missed_heartbeat` says that its heartbeat is late.
 function workers.set_queues(worker_id, queue_names, consumer_priority, slot_count, missed_heartbeat)
   local key, encoded, consumed = keys.worker(worker_id), cjson.encode(queue_names), {}
   local is_resized = slot_count and slot_count ~= tonumber(call('HGET', key, 'slots'))

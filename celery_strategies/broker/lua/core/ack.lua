@@ -3,7 +3,6 @@
 --   stats entry (optional; see _stats.lua)
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
-local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
 local stats = require('stats')
@@ -15,5 +14,4 @@ end
 reservations.end_job(reservation, ARGV[4])
 settlement.release(reservation, ARGV[3] == '1')
 stats.record(reservation.queue, ARGV[4], reservation.subqueue)
-limits.finish()
 return 1

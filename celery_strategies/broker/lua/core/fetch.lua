@@ -301,11 +301,7 @@ end
 if is_standby_poll then
   call('HSET', worker_key, 'next_poll', clock.now_ms + standby.poll_interval_ms)
 end
-if this_call.changed_limits then
-  require('limits').finish()
-elseif this_call.activated_queues then
-  require('fair_share').wake_workers()
-end
+end_call() -- The markers and the reply depend on it.
 for position, queue in ipairs(queue_names) do
   if queue == job_queue or queue == woken_for then
     pass_marker(position, job)

@@ -122,6 +122,5 @@ for _, queue in ipairs(candidates) do
     delay_ms = math.min(delay_ms, plan_call(queue, math.min(timer_delay_ms, promote_jobs(queue))))
   end
 end
-limits.finish()
 delay_ms = remaining <= 0 and 0 or delay_ms
 return { delay_ms < math.huge and math.max(0, math.ceil(delay_ms)), call('EXISTS', keys.outbox) }

@@ -62,5 +62,4 @@ for _, reservation in ipairs(reservations.decode_all(worker_id, fields)) do
   end
   reservations.plan_refresh(reservation)
 end
-limits.finish()
 return { cursor, corrections }

@@ -6,7 +6,6 @@
 local clock = require('clock')
 local failed_jobs = require('failed_jobs')
 local ids = require('ids')
-local limits = require('limits')
 local queues = require('queues')
 local reservations = require('reservations')
 local settlement = require('settlement')
@@ -43,5 +42,4 @@ if job then
   end
 end
 settlement.release(reservation, started)
-limits.finish()
 return failure and { reservation.queue, failure } or 1

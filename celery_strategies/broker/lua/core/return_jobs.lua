@@ -5,7 +5,6 @@
 local call = require('commands').call
 local jobs = require('jobs')
 local keys = require('keys')
-local limits = require('limits')
 local subqueues = require('subqueues')
 
 for i = 2, #ARGV, 3 do
@@ -20,4 +19,3 @@ for i = 2, #ARGV, 3 do
     subqueues.push_to_kombu(job, message, job.front)
   end
 end
-limits.finish()

@@ -8,7 +8,6 @@
 local clock = require('clock')
 local ids = require('ids')
 local limit_rules = require('limit_rules')
-local limits = require('limits')
 local reservations = require('reservations')
 local scheduled = require('scheduled')
 local settlement = require('settlement')
@@ -35,5 +34,4 @@ if job and placement == models.Placement.FRONT and (reservation.subqueue or not 
   require('etas').schedule_following(reservation, due_ms - delay_ms)
 end
 settlement.release(reservation, false)
-limits.finish()
 return 1

@@ -168,5 +168,4 @@ if settled == #held and not given_tags and delete_broadcast_queue() then
     queues.request_timer_review(queue)
   end
 end
-limits.finish()
 return { requeued, failed, settled == #held and 1 or 0 }

@@ -6,7 +6,6 @@ local call = require('commands').call
 local failed_jobs = require('failed_jobs')
 local finished = require('finished')
 local keys = require('keys')
-local limits = require('limits')
 
 local job = failed_jobs.get(ARGV[2])
 if not job or job.tag ~= ARGV[3] then
@@ -20,4 +19,3 @@ elseif ARGV[4] == models.Disposal.DELETE_ARGUMENTS then
 else
   failed_jobs.keep(job, true)
 end
-limits.finish()

@@ -5,7 +5,6 @@
 -- Returns: {queue, reason}; 1 if the job is not kept; 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local failed_jobs = require('failed_jobs')
-local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
 local stats = require('stats')
@@ -27,5 +26,4 @@ else
   stats.record(reservation.queue, ARGV[8], reservation.subqueue)
 end
 settlement.release(reservation, started)
-limits.finish()
 return job and { reservation.queue, reason } or 1

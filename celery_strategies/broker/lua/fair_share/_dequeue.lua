@@ -235,10 +235,9 @@ local function classify_new(queue, priorities, lists, options, count)
 end
 
 -- Pop a queue's next job and acquire its limits. `priorities` is a string of digits, and `lists` has Kombu's list for
--- each. Returns what pop_queue() in fetch.lua does. The caller stores the
--- reservation, acquires the lock if there is a fencing token, and calls limits.finish(). On the way, this may classify
--- new messages, block the queue or its subqueues, and drop unused empty options. It sets
--- `this_call.has_given_up` if it leaves a priority before it has tried all of its tenants.
+-- each. Returns what pop_queue() in fetch.lua does. The caller stores the reservation, and acquires the lock if there
+-- is a fencing token. On the way, this may classify new messages, block the queue or its subqueues, and drop unused
+-- empty options. It sets `this_call.has_given_up` if it leaves a priority before it has tried all of its tenants.
 function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
   local fencing_token = options.single_active and require('locks').check(queue, worker_id)
   if options.single_active and not fencing_token then
@@ -284,7 +283,7 @@ end
 
 -- Look for the job of one priority of a queue that a slot would fetch if it gave up a reservation. Returns the turn of
 -- that job's tenant (see fair_share.peek), true for a job in Kombu's list, or nil. Takes no job, but classifies and
--- blocks as pop() does, so the caller must call limits.finish().
+-- blocks as pop() does.
 function dequeue.peek(reservation, queue, priority)
   local list = keys.kombu_list(queue, priority)
   if redis.call('EXISTS', list, keys.subqueues(queue, priority)) == 0 then

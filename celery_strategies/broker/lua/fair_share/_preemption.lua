@@ -167,7 +167,7 @@ end
 
 -- Return the queue for which a reserved job must yield, or nil. `selection` is an array of the worker's queues in rank
 -- order, each {queue, priorities}, and has the fields `strategy`, `across_queues`. Like a fetch, this may classify new
--- messages and block subqueues, so the caller must call limits.finish().
+-- messages and block subqueues.
 function preemption.decide(reservation, selection, time_slice_ms)
   local worker_id = reservations.parse_tag(reservation.tag)
   local worker_key = keys.worker(worker_id)

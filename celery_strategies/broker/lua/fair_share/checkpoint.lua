@@ -53,9 +53,4 @@ for i = FIRST_QUEUE_ARGUMENT, #ARGV, 2 do
   selection[#selection + 1] = { queue = ARGV[i], priorities = ARGV[i + 1] }
 end
 local queue = require('preemption').decide(reservation, selection, time_slice_ms)
-if this_call.changed_limits then
-  require('limits').finish()
-else
-  require('fair_share').wake_workers()
-end
 return queue and { models.Verdict.YIELD, queue } or { models.Verdict.CONTINUE }

@@ -5,7 +5,6 @@
 local call = require('commands').call
 local classifier = require('classifier')
 local keys = require('keys')
-local limits = require('limits')
 local memory = require('memory')
 local queues = require('queues')
 
@@ -28,5 +27,4 @@ if moved > 0 then
 else
   call('DEL', lease_key)
 end
-limits.finish()
 return moved

@@ -7,7 +7,6 @@
 local classifier = require('classifier')
 local commands = require('commands')
 local keys = require('keys')
-local limits = require('limits')
 local queues = require('queues')
 local reservations = require('reservations')
 
@@ -19,5 +18,4 @@ if not options or queues.is_rolled_back(reservation.queue) then
   return { 0, 0 }
 end
 local moved = classifier.classify(reservation.queue, reservation.priority, options, BATCH_SIZE)
-limits.finish()
 return { moved, commands.call_list('LLEN', keys.kombu_list(reservation.queue, reservation.priority)) or 0 }

@@ -65,5 +65,4 @@ elseif cursor == '0' and tonumber(priority) == constants.LAST_PRIORITY and optio
   options.needs_unblock = nil
   queues.save_options(queue, options)
 end
-limits.finish()
 return cursor

@@ -4,7 +4,6 @@
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local ids = require('ids')
-local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
 local stats = require('stats')
@@ -29,5 +28,4 @@ if job then
 end
 stats.record(reservation.queue, ARGV[4])
 settlement.release(reservation, true)
-limits.finish()
 return 1

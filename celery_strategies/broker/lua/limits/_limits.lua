@@ -344,7 +344,7 @@ function limits.unblock_changed()
 end
 
 -- Unblock the waiters of changed limits, then wake the workers of each queue that gained an eligible job which this
--- script has not fetched itself. Every script that changes limits or subqueues calls this last.
+-- script has not fetched itself. end_call() in _prelude.lua calls this.
 function limits.finish()
   limits.unblock_changed()
   fair_share.wake_workers()

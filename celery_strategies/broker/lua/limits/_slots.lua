@@ -33,7 +33,7 @@ function slots.get_concurrency(queue, percent)
 end
 
 -- Forget the totals after a consumer of a queue has joined, left or changed, and mark the limits that may have gained
--- capacity as changed. The caller must call limits.finish().
+-- capacity as changed.
 function slots.recount(queue)
   if call('HDEL', keys.slots, queue, '') > 0 then
     local limits = require('limits')

@@ -67,7 +67,6 @@ local function give_up(throttle, limit)
     throttle(reservation, job, limit)
   end
   settlement.release(reservation, false)
-  limits.finish()
   return 0
 end
 
@@ -181,5 +180,4 @@ end
 reservation.admitted, reservation.costs = true, next(charged) and charged or nil
 reservations.save(reservation)
 reservations.plan_refresh(reservation)
-limits.finish()
 return 1

@@ -8,7 +8,6 @@ local call = require('commands').call
 local clock = require('clock')
 local keys = require('keys')
 local limit_rules = require('limit_rules')
-local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
 local stats = require('stats')
@@ -37,5 +36,4 @@ if job and not (settlement.hand_over(job) or settlement.suspend(reservation, job
 end
 stats.record(reservation.queue, stats_entry)
 settlement.release(reservation, true)
-limits.finish()
 return 1

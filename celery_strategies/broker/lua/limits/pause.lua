@@ -7,7 +7,6 @@ local call = require('commands').call
 local ids = require('ids')
 local keys = require('keys')
 local limit_rules = require('limit_rules')
-local limits = require('limits')
 local queues = require('queues')
 
 local limit_id, until_ms, task = ARGV[2], ARGV[3], ARGV[4]
@@ -19,4 +18,3 @@ elseif task ~= '' then
 end
 limit_rules.pause(limit_id, until_ms)
 limit_rules.update_index(limit_id)
-limits.finish()

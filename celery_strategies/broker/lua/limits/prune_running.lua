@@ -33,5 +33,4 @@ for i = 1, #entries, 2 do
     limits.mark_count_changed(limit_id or '')
   end
 end
-limits.finish()
 return { next_cursor, removed }

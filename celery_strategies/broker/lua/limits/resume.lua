@@ -5,11 +5,9 @@
 local call = require('commands').call
 local keys = require('keys')
 local limit_rules = require('limit_rules')
-local limits = require('limits')
 
 local limit_id, task = ARGV[2], ARGV[3]
 call('ZREM', keys.paused_tasks, task)
 limit_rules.resume(limit_id)
 limit_rules.end_delays(limit_id)
 limit_rules.update_index(limit_id)
-limits.finish()

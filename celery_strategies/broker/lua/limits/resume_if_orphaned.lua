@@ -3,7 +3,6 @@
 -- Returns: 1 if the sequence was stopped by a job that is gone, else nil
 -- Safe to repeat: the second call finds the sequence running.
 local failed_jobs = require('failed_jobs')
-local limits = require('limits')
 local reservations = require('reservations')
 local subqueues = require('subqueues')
 
@@ -12,5 +11,4 @@ if reservations.find(cause) or failed_jobs.get(cause:sub(#constants.ID_SEPARATOR
   return nil
 end
 local is_orphaned = is_dry_run or subqueues.resume_sequence(queue, priority, tenant, cause)
-limits.finish()
 return is_orphaned and 1 or nil

@@ -6,7 +6,6 @@ local call = require('commands').call
 local ids = require('ids')
 local keys = require('keys')
 local limit_rules = require('limit_rules')
-local limits = require('limits')
 local queues = require('queues')
 
 local limit_id, rule, source = ARGV[2], cjson.decode(ARGV[3]), ARGV[4]
@@ -30,4 +29,3 @@ else
     limit_rules.end_delays(limit_id)
   end
 end
-limits.finish()

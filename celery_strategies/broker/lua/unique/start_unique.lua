@@ -6,7 +6,6 @@
 local call = require('commands').call
 local generations = require('generations')
 local jobs = require('jobs')
-local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
 local unique = require('unique')
@@ -32,5 +31,4 @@ else
   return mode == 'debounce' and generations.start(own_key, token, jobs.get_id(job)) or 1
 end
 settlement.release(reservation, false)
-limits.finish()
 return 0
