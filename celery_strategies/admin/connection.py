@@ -10,7 +10,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from celery_strategies.broker.connect import validate_broker, validate_server
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
-from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.operations.diagnostics import describe_foreign_key
 from celery_strategies.cluster.stores import PartitionStore, open_partitions
 from celery_strategies.errors import StrategiesError, truncate_line
 
@@ -50,13 +50,9 @@ def describe_errors(app: Celery, store: PartitionStore) -> Iterator[None]:
             f"Redis is unreachable: {cause}. Check the server and broker_url."
         ) from None
     except ResponseError as error:
-        cause, lists = (
-            str(error).rstrip("."),
-            store.keys.kombu_lists(map(QueueSpec, app.amqp.queues)),
-        )
-        for key in lists if "WRONGTYPE" in cause else ():
-            if (actual := store.connection.execute("TYPE", key).decode()) not in ("list", "none"):
-                cause = f"the key {key} is a {actual}, not a list: rename or delete it"
+        cause = str(error).rstrip(".")
+        if "WRONGTYPE" in cause:
+            cause = describe_foreign_key(store, app.amqp.queues) or cause
         raise StrategiesError(f"Redis refused a command: {cause}") from None
 
 

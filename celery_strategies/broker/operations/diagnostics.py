@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import uuid
+from collections.abc import Iterable
 
 from celery_strategies.broker.batching import scan_keys
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
@@ -72,6 +73,14 @@ def probe_client_tracking(store: Store) -> None:
     store.connection.execute("CLIENT", "TRACKING", "ON")
     store.connection.execute("CLIENT", "TRACKING", "OFF")
     store.connection.execute("BZPOPMIN", store.keys.nothing, 0.01)
+
+
+def describe_foreign_key(store: Store, queues: Iterable[str]) -> str | None:
+    """Name a key of another type that has the name of one of Kombu's lists, if there is one."""
+    for key in store.keys.kombu_lists(map(QueueSpec, queues)):
+        if (actual := store.connection.execute("TYPE", key).decode()) not in ("list", "none"):
+            return f"the key {key} is a {actual}, not a list: rename or delete it"
+    return None
 
 
 def find_unregistered_workers(store: Store) -> set[str]:
