@@ -28,7 +28,6 @@ from kombu import Connection
 from benchmarks.tables import format_table, write_sections
 from benchmarks.workers import STARTS_KEY, run_redis, run_worker
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
-from celery_strategies.broker.operations.backlog import count_backlog
 from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.store import Store
@@ -212,7 +211,7 @@ def measure_job(tenants: int, backlog: int = 200_000, count: int = 15_000) -> tu
         sorting = (get_redis_cpu_time(server) - before) / backlog
 
         def count_left() -> int:
-            return count_backlog(store, "jobs", [0], None, "").queued
+            return store.count_backlog("jobs", [0]).queued
 
         def run_until(left: int) -> tuple[int, float]:
             wait_until(lambda: count_left() <= left, "the jobs run", 300, 0.1)

@@ -19,10 +19,9 @@ from celery_strategies.admin.models import (
     OperationResult,
 )
 from celery_strategies.admin.snapshot import JobState, Snapshot
-from celery_strategies.broker.models import Retention
+from celery_strategies.broker.models import Backlog, Retention
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
-from celery_strategies.broker.operations.backlog import Backlog
 from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.workers import Worker
 from celery_strategies.broker.usage.ledger import RESOLUTIONS

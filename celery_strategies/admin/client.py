@@ -48,11 +48,10 @@ from celery_strategies.admin.snapshot import QUEUED_STATES, UNFINISHED_STATES, J
 from celery_strategies.admin.targets import check_tenant, find_stores
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
-from celery_strategies.broker.models import Retention, is_broadcast_queue
+from celery_strategies.broker.models import Backlog, Retention, is_broadcast_queue
 from celery_strategies.broker.models.ids import Target, parse_name
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
-from celery_strategies.broker.operations.backlog import Backlog, count_backlog
 from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.operations.diagnostics import probe_writes
 from celery_strategies.broker.operations.editing import Edit
@@ -154,7 +153,7 @@ class Client:
         name = None if tenant is ... else parse_name("tenant", tenant)
         priorities = get_own_priorities(self.app, self.store, queue)
         parts = [
-            count_backlog(each, queue, priorities, name, self._tenant_header)
+            each.count_backlog(queue, priorities, name, self._tenant_header)
             for each in self.store.partitions.get_mapped(queue)
         ]
         return Backlog(*map(sum, zip(*parts, strict=True)))

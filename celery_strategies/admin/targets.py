@@ -13,7 +13,6 @@ from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import queries
-from celery_strategies.broker.operations.backlog import count_backlog
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, suggest_name
@@ -58,7 +57,7 @@ def check_tenant(stores: list[PartitionStore], target: Target) -> str | None:
         for job in worker.running_jobs
         if target.queue in (None, job.queue)
     }
-    if tenant in known or any(count_backlog(*each, [0], tenant, "").total for each in queues):
+    if tenant in known or any(each.count_backlog(name, [0], tenant).total for each, name in queues):
         return None
     known.update(*(queries.sample_tenants(*each)[0] for each in queues))
     matches = get_close_matches(tenant, filter(None, known - {tenant}), n=1)

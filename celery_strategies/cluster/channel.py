@@ -18,7 +18,6 @@ from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.models.records import format_time_bound
 from celery_strategies.broker.operations import audit
-from celery_strategies.broker.operations.backlog import count_backlog
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.publish import get_channel_keys, get_plain_client
 from celery_strategies.cluster.control import REVOKE_RETENTION
@@ -36,7 +35,7 @@ def count_due_jobs(channel: Any, queue: str) -> int | None:
     (stores, priorities), now = _locate(channel, queue), format_time_bound(time.time())
     try:
         return sum(
-            count_backlog(each, queue, priorities, None, "").queued
+            each.count_backlog(queue, priorities).queued
             + each.connection.execute("ZLEXCOUNT", each.keys.scheduled(queue), "-", now)
             for each in stores
         )

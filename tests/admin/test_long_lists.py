@@ -74,7 +74,7 @@ def test_both_queues_keep_their_order_in_a_move(app, store, backlog, redis):
     assert jobs.move(UNWANTED, "other", create=True).changed == COUNT // 3
     assert list_numbers(jobs) == WANTED
     assert list_numbers(jobs, "other") == list(range(0, COUNT, 3))
-    assert store.get_backlog(QueueSpec("jobs")) == len(WANTED)
+    assert store.count_backlog(*QueueSpec("jobs")).queued == len(WANTED)
     assert backlog != "plain" or redis.client.llen("jobs") == len(WANTED)
 
 

@@ -29,7 +29,6 @@ from celery_strategies.broker.models import (
     WorkerInfo,
     encode_properties,
 )
-from celery_strategies.broker.operations.backlog import count_backlog
 from celery_strategies.broker.publish import UniqueCall
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
@@ -835,7 +834,7 @@ class Simulation:
             elif job.queue == queue and job.state is State.QUEUED:
                 subqueue = parse_subqueue_key(key)
                 queued.append(subqueue[2].tenant if subqueue else job.tenant_header)
-        count = partial(count_backlog, self.store, queue, PRIORITIES, tenant_header="fair_key")
+        count = partial(self.store.count_backlog, queue, PRIORITIES, header="fair_key")
         assert count(None) == (len(queued), len(scheduled), 0), f"wrong backlog of {queue}"
         expected = (queued.count(tenant), scheduled.count(tenant), 0)
         assert count(tenant) == expected, f"{tenant} in {queue} has {count(tenant)}, not {expected}"

@@ -43,7 +43,7 @@ def test_a_burst_takes_one_fetch_for_a_hundred_jobs_and_keeps_its_order(fleet: F
     schedule_next(fleet)
     schedule_next(fleet)
     assert get_scheduled(fleet) == names
-    assert fleet.store.get_backlog(QueueSpec("jobs")) == 1
+    assert fleet.store.count_backlog(*QueueSpec("jobs")).queued == 1
     assert fleet.drain() == "plain"
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueSpec, TaskLimit
+from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, TaskLimit
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
 
@@ -15,7 +15,7 @@ LOGIN = TaskLimit("login", LimitRule(1))
 
 
 def get_backlog(fleet: Fleet, queue: str = "jobs") -> int:
-    return fleet.store.get_backlog(QueueSpec(queue, ALL_PRIORITIES))
+    return fleet.store.count_backlog(queue, ALL_PRIORITIES).queued
 
 
 @pytest.mark.parametrize("tenants", [False, True], ids=["plain", "by tenant"])

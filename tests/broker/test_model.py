@@ -320,9 +320,9 @@ class RandomRun(LongJobSimulation):
                 self.model.select(state, queue.name) for state in (State.QUEUED, State.SCHEDULED)
             )
             scheduled = self.store.get_scheduled(queue.name, 1000)
-            assert self.store.get_backlog(queue) + len(scheduled) == sum(map(len, jobs)), (
-                "wrong backlog size"
-            )
+            assert self.store.count_backlog(*queue).queued + len(scheduled) == sum(
+                map(len, jobs)
+            ), "wrong backlog size"
 
     def restart_worker(self) -> None:
         worker, crashed = self.random.choice(self.workers), self.chance(0.8)

@@ -13,6 +13,7 @@ from celery_strategies.broker.connection import Argument, Command, ResponseError
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
+    Backlog,
     Envelope,
     LimitId,
     Marker,
@@ -75,23 +76,17 @@ class QueueOperations(BaseStore):
                 break
         return envelopes
 
-    def get_backlog(self, queue: QueueSpec) -> int:
-        """Return the number of waiting, throttled and paused jobs in a queue."""
-        counts = self.connection.pipeline(
-            ("HGET", self.keys.state(queue.name), "size"),
-            *(("LLEN", key) for key in self.keys.kombu_lists([queue])),
-        )
-        # The scripts report a key of the wrong type.
-        return sum(int(count or 0) for count in counts if not isinstance(count, ResponseError))
+    def count_backlog(
+        self, queue: str, priorities: Iterable[int], tenant: str | None = None, header: str = ""
+    ) -> Backlog:
+        """Count a backlog in one round trip. *header* names tenants, unless the queue's workers have declared one."""
+        digits = "".join(map(str, priorities))
+        return Backlog(*self.run_script("count_backlog", queue, digits, tenant, header))
 
     def count_stranded(self, queue: str) -> int:
         """Return how many jobs of a queue stock workers cannot see, or 0 if one of our workers consumes it."""
-        execute, keys = self.connection.execute, self.keys
-        if execute("EXISTS", keys.consumers(queue)):
-            return 0
-        return int(execute("HGET", keys.state(queue), "size") or 0) + execute(
-            "ZCARD", keys.scheduled(queue)
-        )
+        is_consumed = self.connection.execute("EXISTS", self.keys.consumers(queue))
+        return 0 if is_consumed else self.count_backlog(queue, priorities=()).total
 
     def refresh_reservations_in_batches(self, worker_id: str) -> Iterator[int]:
         """Run ``refresh_reservations.lua`` for a worker, yielding the number of corrections in each batch."""

@@ -207,7 +207,9 @@ class SlotPool(BasePool, Generic[Handle]):
 
     def get_demand(self) -> int:
         """Return this worker's running jobs plus its queues' backlog, plus one if failures are unreported."""
-        backlog = sum(self.context.store.get_backlog(queue) for queue in self.context.queues)
+        backlog = sum(
+            self.context.store.count_backlog(*each).queued for each in self.context.queues
+        )
         return self.table.count_busy() + backlog + self.table.worker.has_unreported_failures
 
     # Celery's pool interface
