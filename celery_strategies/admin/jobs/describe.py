@@ -69,8 +69,7 @@ def _describe_record(record: JobRecord, summary: MessageSummary, state: JobState
     if state is JobState.SCHEDULED:
         return {**fields, "eta": record.time}
     if state is JobState.RUNNING:
-        started_at = record.tag.fetched_at_us // 1000 / 1000
-        return {**fields, "attempts": summary.retries + 1, "started_at": started_at}
+        return {**fields, "attempts": summary.retries + 1, "started_at": record.tag.fetched_at}
     if state not in FINISHED_STATES:
         return fields
     failure = _describe_failure(stored["failure"], record.time) if "failure" in stored else None

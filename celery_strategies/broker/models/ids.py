@@ -42,6 +42,11 @@ class DeliveryTag(NamedTuple):
     #: Unix time of the fetch in microseconds, by the Redis clock.
     fetched_at_us: int
 
+    @property
+    def fetched_at(self) -> float:
+        """The same in seconds, with the precision of the scripts' clock."""
+        return self.fetched_at_us // 1000 / 1000
+
     def encode(self) -> str:
         """Return the tag as stored in Redis."""
         return f"{self.worker_id}:{self.slot}:{self.fetched_at_us}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
@@ -32,19 +33,20 @@ class Reservation(NamedTuple):
     is_revoked: bool = False
 
 
-class ReservationRecord(NamedTuple):
+@dataclass(frozen=True)
+class ReservationRecord:
     """A reservation as stored in its worker's hash. See ``lua/core/_reservations.lua``."""
 
-    tag: DeliveryTag
+    delivery_tag: DeliveryTag
     queue: str
     tenant: str | None
     #: The limits that count the job as running.
     limits: tuple[LimitId, ...]
     priority: int
     #: The reference to the job's record.
-    reference: str
+    reference: str = field(repr=False)
     #: The tenant's weight header.
-    weight: float
+    weight: float = field(repr=False)
 
     @classmethod
     def parse(cls, text: str | bytes) -> ReservationRecord:

@@ -8,33 +8,18 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from celery_strategies.broker.models import (
-    DeliveryTag,
-    LimitId,
-    QueueOptions,
-    ReservationRecord,
-    WorkerInfo,
-)
+from celery_strategies.broker.models import QueueOptions, ReservationRecord, WorkerInfo
 from celery_strategies.broker.store import Store
 
 
 @dataclass(frozen=True)
-class RunningJob:
+class RunningJob(ReservationRecord):
     """A job that a slot has reserved."""
 
     worker: str
     #: If False, the job stays reserved until a live worker recovers it.
     worker_is_alive: bool
     started_at: float
-    delivery_tag: DeliveryTag
-    queue: str
-    tenant: str | None
-    #: The limits that count the job as running.
-    limits: tuple[LimitId, ...]
-    priority: int
-    #: The reference to the job's record.
-    reference: str = field(default="", repr=False)
-    weight: float = field(default=1.0, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,7 +52,7 @@ def get_workers(store: Store, now: float, name: str | None = None) -> list[Worke
         is_alive = now < lease_expiry and b"missing" not in fields
         records = [ReservationRecord.parse(fields[slot]) for slot in fields if slot.isdigit()]
         jobs = [
-            RunningJob(info.name, is_alive, each.tag.fetched_at_us // 1000 / 1000, *each)
+            RunningJob(*vars(each).values(), info.name, is_alive, each.delivery_tag.fetched_at)
             for each in records
         ]
         workers.append(

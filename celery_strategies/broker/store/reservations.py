@@ -252,7 +252,7 @@ class ReservationOperations(BaseStore):
         """Return a reservation, or None if it has ended."""
         encoded = self.connection.execute("HGET", self.keys.worker(tag.worker_id), tag.slot)
         reservation = encoded and ReservationRecord.parse(encoded)
-        return reservation if reservation and reservation.tag == tag else None
+        return reservation if reservation and reservation.delivery_tag == tag else None
 
     def ack(self, tag: DeliveryTag, *, started: bool = True, stats_entry: bytes = b"") -> bool:
         """End a reservation, delete its job, and count its *stats_entry*, as :meth:`fetch` does.

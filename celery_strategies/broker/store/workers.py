@@ -127,7 +127,7 @@ class WorkerOperations(BaseStore):
             return reply
 
         # The script would read and sort all reservations for each batch. Only the last batch is left to it.
-        tags = {reservation.tag for reservation in self.get_reservations(worker_id)}
+        tags = {each.delivery_tag for each in self.get_reservations(worker_id)}
         oldest_first = sorted(tags, key=lambda tag: tag.fetched_at_us)
         while len(oldest_first) > UNREGISTER_BATCH_SIZE:
             if not (reply := run_batch(oldest_first[-UNREGISTER_BATCH_SIZE:])):
