@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-import time
 from collections.abc import Iterator, Sequence
 
 from redis.exceptions import ResponseError
@@ -30,13 +28,13 @@ def execute_batched(store: Store, commands: Sequence[Command]) -> list[Reply]:
     return replies
 
 
-def scan_keys(store: Store, pattern: str, timeout: float = math.inf) -> Iterator[str]:
-    """Yield the keys that match a glob pattern. After *timeout* seconds, skip the rest."""
-    deadline, cursor = time.monotonic() + timeout, b"0"
+def scan_keys(store: Store, pattern: str) -> Iterator[str]:
+    """Yield the keys that match a glob pattern."""
+    cursor = b"0"
     while True:
         cursor, keys = store.connection.execute(
             "SCAN", cursor, "MATCH", pattern, "COUNT", BATCH_SIZE
         )
         yield from (key.decode(errors="replace") for key in keys)
-        if cursor == b"0" or time.monotonic() > deadline:
+        if cursor == b"0":
             return

@@ -166,10 +166,6 @@ class Keys:
         """Return the key of the set of the registered workers that have a node name."""
         return self._build("worker_ids", name)
 
-    def parse_worker(self, key: str) -> str:
-        """Return the worker id in a result of :meth:`worker`."""
-        return key.removeprefix(self.worker(""))
-
     def limit(self, limit: LimitId) -> str:
         """Return the key of the hash with a limit's rule, rate state and pause."""
         return self._build("limit", limit.encode())

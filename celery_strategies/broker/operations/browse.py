@@ -103,10 +103,11 @@ class MessageReader:
 
     def iter_list(self, queue: str, job_list: JobList) -> Iterator[list[StoredJob]]:
         """Yield batches of a list's jobs in fetch order. The caller may remove those of a subqueue meanwhile."""
-        iterate = self._iter_subqueue if job_list.is_subqueue else self._iter_kombu_list
-        return iterate(queue, job_list)
+        if job_list.is_subqueue:
+            return self._iter_subqueue(job_list)
+        return self._iter_kombu_list(queue, job_list)
 
-    def _iter_subqueue(self, _: str, job_list: JobList) -> Iterator[list[StoredJob]]:
+    def _iter_subqueue(self, job_list: JobList) -> Iterator[list[StoredJob]]:
         """Yield the jobs in one part of a subqueue, but none that joins it after the first read."""
         key, (start, end), count = job_list.key, job_list.scores, 0
         options = ("WITHSCORES", "LIMIT", 0)

@@ -86,7 +86,7 @@ def describe_foreign_key(store: Store, queues: Iterable[str]) -> str | None:
 def find_unregistered_workers(store: Store) -> set[str]:
     """Return the ids of workers that have a hash, but no entry in the worker registry."""
     keys, execute = store.keys, store.connection.execute
-    existing = {keys.parse_worker(key) for key in scan_keys(store, keys.worker("*"))}
+    existing = {key.removeprefix(keys.worker("")) for key in scan_keys(store, keys.worker("*"))}
     registered = {worker_id.decode() for worker_id in execute("ZRANGE", keys.workers, 0, -1)}
     # Workers may have started or stopped during the scan.
     return {each for each in existing - registered if execute("EXISTS", keys.worker(each))}

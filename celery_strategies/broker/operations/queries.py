@@ -242,14 +242,11 @@ def get_queue_options(store: Store) -> dict[str, QueueOptions]:
     return {name.decode(): QueueOptions.parse(options) for name, options in stored}
 
 
-def get_bound_queues(store: Store, timeout: float = math.inf) -> set[str]:
-    """Return the queues in Kombu's binding tables, which include those that only producers have declared.
-
-    The scan ends after *timeout* seconds, so the result may be incomplete.
-    """
+def get_bound_queues(store: Store) -> set[str]:
+    """Return the queues in Kombu's binding tables, which include those that only producers have declared."""
     tables = [
         key
-        for key in scan_keys(store, store.keys.kombu_bindings("*"), timeout)
+        for key in scan_keys(store, store.keys.kombu_bindings("*"))
         if not key.endswith("pidbox") and not key.startswith(store.keys.kombu_bindings("celeryev"))
     ]
     return {
