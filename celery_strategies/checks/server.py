@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import suppress
 from typing import Any
 
 from celery import Celery
 from kombu.exceptions import KombuError
 
-from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.operations import diagnostics
 from celery_strategies.broker.store import Store
 from celery_strategies.checks.registry import Finding, register
@@ -35,9 +33,7 @@ OUT_OF_MEMORY = Finding(
 @register("server")
 def check_server(store: Store) -> Iterator[Finding]:
     """Check the server's version, role, eviction policy, disk and memory."""
-    try:
-        info = diagnostics.get_server_info(store)
-    except ResponseError:
+    if not (info := diagnostics.get_server_info(store)):
         message = "cannot check the version, role, eviction policy, disk and connections, because Redis refuses INFO"
         hint = "allow INFO, or make sure that maxmemory-policy is noeviction"
         yield Finding.warning("server", message, hint)
@@ -67,11 +63,10 @@ def get_memory_share(info: Mapping[str, str]) -> float:
 @register("server")
 def check_persistence(store: Store) -> Iterator[Finding]:
     """Warn about a server with neither an append-only file nor a replica. Many hosts offer only the latter."""
-    with suppress(ResponseError):  # check_server() reports that.
-        info = diagnostics.get_server_info(store)
-        if info.get("aof_enabled") == "0" and info.get("connected_slaves", "0") == "0":
-            message = "Redis has appendonly no: a crash loses all jobs since its last snapshot"
-            yield Finding.warning("persistence", message, "set appendonly to yes")
+    info = diagnostics.get_server_info(store)
+    if info.get("aof_enabled") == "0" and info.get("connected_slaves", "0") == "0":
+        message = "Redis has appendonly no: a crash loses all jobs since its last snapshot"
+        yield Finding.warning("persistence", message, "set appendonly to yes")
 
 
 def poll_stock_workers(app: Celery, own_workers: Collection[str] = ()) -> dict[str, set[str]]:

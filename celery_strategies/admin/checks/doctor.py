@@ -152,10 +152,7 @@ def _check_keys(store: PartitionStore) -> Iterator[Finding]:
 @register("workers")
 def _check_connections(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
     """Warn if the server has too few connections left for a deploy that starts new workers before the old ones stop."""
-    try:
-        info = diagnostics.get_server_info(store)
-    except ResponseError:
-        return  # check_server() reports that.
+    info = diagnostics.get_server_info(store)
     needed = sum(
         WORKER_CONNECTIONS + min(each.slots, MAX_SLOT_CONNECTIONS.get(each.pool or "", each.slots))
         for each in snapshot.workers
@@ -173,10 +170,7 @@ def _check_connections(store: PartitionStore, snapshot: Snapshot, _: Poll) -> It
 @register("workers")
 def _check_room(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
     """Name the largest backlog of a full server. Workers cannot drain it if the server also stores their results."""
-    try:
-        share = get_memory_share(diagnostics.get_server_info(store))
-    except ResponseError:
-        return  # check_server() reports that.
+    share = get_memory_share(diagnostics.get_server_info(store))
     sizes = {
         name: each.counts.backlog + each.counts.scheduled for name, each in snapshot.queues.items()
     }

@@ -15,12 +15,9 @@ PROBE_QUEUE = "strategies-doctor"
 
 
 def get_server_info(store: Store) -> dict[str, str]:
-    """Return the fields of ``INFO``. A hosted server may leave out some.
-
-    Raises:
-        ResponseError: The server refuses ``INFO``.
-    """
-    lines = store.connection.execute("INFO").decode().splitlines()
+    """Return the fields of ``INFO``, or none if the server refuses it. A hosted server may leave out some."""
+    [reply] = store.connection.pipeline(("INFO",))
+    lines = reply.decode().splitlines() if isinstance(reply, bytes) else []
     return dict(line.split(":", 1) for line in lines if ":" in line)
 
 
