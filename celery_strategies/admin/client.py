@@ -44,7 +44,7 @@ from celery_strategies.admin.models import (
 )
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.rollback import await_heartbeats, roll_back_queue, validate_rollback
-from celery_strategies.admin.snapshot import QUEUED_STATES, UNFINISHED_STATES, JobState, Snapshot
+from celery_strategies.admin.snapshot import UNFINISHED_STATES, UNSTARTED_STATES, JobState, Snapshot
 from celery_strategies.admin.targets import check_tenant, find_stores
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
@@ -424,7 +424,7 @@ class Client:
         Raises:
             StrategiesError: The selector includes only running or failed jobs.
         """
-        operation = self._begin("run now", selector, {JobState.SCHEDULED, *QUEUED_STATES})
+        operation = self._begin("run now", selector, UNSTARTED_STATES)
         now = operation.search.now
 
         def run_now(job: Job) -> Edit | str | None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Collection
-from dataclasses import replace
 
 from celery_strategies.admin.snapshot import Snapshot
+from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.workers import Worker, get_workers
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
@@ -73,17 +73,14 @@ def roll_back_queue(store: PartitionStore, snapshot: Snapshot, queue: str) -> tu
             # No stock worker would report the worker's started jobs after their grace period.
             has_jobs = any(job.queue == queue for job in worker.running_jobs)
             own.unregister(worker.id, only_if_stale=not has_jobs)
-    options = replace(
-        snapshot.queues[queue].options,
-        tenant_header=None,
-        weight_header=None,
-        concurrency_header=None,
-        queue_limit=None,
-        tenant_limits={},
-        tenant_default_limit=None,
-        stop_at_failure=False,
+    old = snapshot.queues[queue].options
+    # Without tenants and limits, nothing holds a job back, or takes it out of Kombu's list.
+    store.set_queue_options(
+        queue,
+        QueueOptions(
+            share_by_time=old.share_by_time, single_active=old.single_active, ordered=old.ordered
+        ),
     )
-    store.set_queue_options(queue, options)
     total = 0
     while moved := store.rollback(queue):
         total += moved

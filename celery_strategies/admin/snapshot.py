@@ -44,6 +44,8 @@ class JobState(str, Enum):
 
 #: The states of the jobs in a backlog.
 QUEUED_STATES = frozenset((JobState.WAITING, JobState.THROTTLED, JobState.PAUSED))
+#: The states of the jobs that wait, for a slot or for their time.
+UNSTARTED_STATES = {JobState.SCHEDULED, *QUEUED_STATES}
 #: The states of the jobs that have ended, and are kept.
 FINISHED_STATES = (JobState.FAILED, JobState.SUCCEEDED)
 UNFINISHED_STATES = set(JobState).difference(FINISHED_STATES)

@@ -17,8 +17,8 @@ from celery import Celery, Task, signals
 from celery.result import denied_join_result
 from celery.worker import state
 
-from celery_strategies.admin import Client, JobSelector, JobState
-from celery_strategies.admin.snapshot import QUEUED_STATES
+from celery_strategies.admin import Client, JobSelector
+from celery_strategies.admin.snapshot import UNSTARTED_STATES
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.consumer.slot import Slot
@@ -35,7 +35,6 @@ from celery_strategies.testing.server import TemporaryRedis
 T = TypeVar("T")
 
 MAX_SLOTS = 100
-UNSTARTED_STATES = {JobState.SCHEDULED, *QUEUED_STATES}
 
 
 @contextmanager

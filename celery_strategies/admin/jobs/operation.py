@@ -12,7 +12,7 @@ from celery import Celery
 
 from celery_strategies.admin.jobs.search import Search, StoreSearch
 from celery_strategies.admin.models import Job, JobSelector, OperationResult
-from celery_strategies.admin.snapshot import FINISHED_STATES, QUEUED_STATES, JobState
+from celery_strategies.admin.snapshot import FINISHED_STATES, UNSTARTED_STATES, JobState
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.audit import Actor
@@ -144,7 +144,7 @@ class Operation:
         if applies_to_all and self.search.selector.get_conditions().keys() <= {"queue", "states"}:
             for part in self.search.parts:
                 self.changed += sum(map(part.count_waiting, self.search.queues))
-                part.states -= {JobState.SCHEDULED, *QUEUED_STATES}
+                part.states -= UNSTARTED_STATES
         for job in self.search:
             if self._plan([job]):
                 self.changed += 1

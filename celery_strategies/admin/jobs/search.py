@@ -12,7 +12,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import cached_property
+from functools import cache, cached_property, partial
 from itertools import chain
 
 from celery import Celery
@@ -184,8 +184,7 @@ class StoreSearch:
         self.unknown_age: set[str] = set()
         #: The queues whose new messages an operation gives records to. Their lists are not read.
         self.adopted: set[str] = set()
-        self._tenant_headers: dict[str, str | None] = {}
-        self._worker_names: dict[str, str] = {}
+        self._get_worker_name = cache(partial(get_worker_name, store))
 
     @cached_property
     def options(self) -> dict[str, QueueOptions]:
@@ -413,10 +412,7 @@ class StoreSearch:
         else:
             state = JobState(record.state.value) if record else JobState.RUNNING
         if record and state is JobState.RUNNING:
-            worker_id = record.tag.worker_id
-            if worker_id not in self._worker_names:
-                self._worker_names[worker_id] = get_worker_name(self.store, worker_id)
-            worker = self._worker_names[worker_id]
+            worker = self._get_worker_name(record.tag.worker_id)
         header = self._get_tenant_header(queue)
         return describe_job(stored, queue, state, header, worker, self.store.partition)
 
@@ -439,12 +435,12 @@ class StoreSearch:
 
     def _get_tenant_header(self, queue: str) -> str | None:
         """Return the header that names a job's tenant, according to the queue's workers or else to the app."""
-        if queue not in self._tenant_headers:
-            self._tenant_headers[queue] = (
-                self.get_options(queue).tenant_header
-                or build_queue_options(Queue(queue), read_settings(self.app.conf)[0]).tenant_header
-            )
-        return self._tenant_headers[queue]
+        return self.get_options(queue).tenant_header or self._configured_header
+
+    @cached_property
+    def _configured_header(self) -> str | None:
+        """The header that names tenants by the app's settings, which is the same for all queues."""
+        return build_queue_options(Queue(), read_settings(self.app.conf)[0]).tenant_header
 
 
 def _having_ids(jobs: Iterable[StoredJob], ids: Collection[str]) -> list[StoredJob]:

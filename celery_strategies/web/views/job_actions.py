@@ -14,7 +14,7 @@ from flask import Blueprint, Response, request
 
 from celery_strategies.admin import CancelResult, JobSelector, JobState, OperationResult
 from celery_strategies.admin.formatting import format_count, format_result
-from celery_strategies.admin.snapshot import FINISHED_STATES, QUEUED_STATES
+from celery_strategies.admin.snapshot import FINISHED_STATES, UNFINISHED_STATES, UNSTARTED_STATES
 from celery_strategies.web.context import get_dashboard, get_snapshot
 from celery_strategies.web.parameters import build_selector, get_filters
 from celery_strategies.web.rendering import render
@@ -43,25 +43,25 @@ JOB_ACTIONS = {
         "Run now",
         "made due",
         "Jobs with an ETA in the future become due. Pauses and limits still apply.",
-        {JobState.SCHEDULED, *QUEUED_STATES},
+        UNSTARTED_STATES,
     ),
     "move": JobAction(
         "Move",
         "moved",
         "Queued and scheduled jobs go to the back of the other queue.",
-        {JobState.SCHEDULED, *QUEUED_STATES},
+        UNSTARTED_STATES,
     ),
     "cancel": JobAction(
         "Cancel",
         "cancelled",
         "They end as REVOKED. This cannot be undone.",
-        {JobState.RUNNING, JobState.SCHEDULED, *QUEUED_STATES},
+        UNFINISHED_STATES,
     ),
     "delete": JobAction(
         "Delete",
         "deleted",
         "This cannot be undone. Running jobs stay.",
-        {JobState.SCHEDULED, *FINISHED_STATES, *QUEUED_STATES},
+        {*UNSTARTED_STATES, *FINISHED_STATES},
     ),
 }
 
