@@ -422,7 +422,7 @@ class Client:
             on_progress: Called now and then with the number of jobs changed so far.
 
         Raises:
-            StrategiesError: The selector includes only running or failed jobs.
+            StrategiesError: The selector includes only running or finished jobs.
         """
         operation = self._begin("run now", selector, UNSTARTED_STATES)
         now = operation.search.now
@@ -467,7 +467,7 @@ class Client:
             on_progress: Called now and then with the number of jobs changed so far.
 
         Raises:
-            StrategiesError: The queue is unknown or for broadcasts, or only failed jobs are selected.
+            StrategiesError: The queue is unknown or for broadcasts, or only finished jobs are selected.
             ValueError: The queue's name is invalid.
         """
         operation = self._begin("move", selector, UNFINISHED_STATES, to=to)
@@ -515,7 +515,7 @@ class Client:
             on_progress: Called now and then with the number of jobs removed so far.
 
         Raises:
-            StrategiesError: Only failed jobs are selected.
+            StrategiesError: Only finished jobs are selected.
         """
         operation = self._begin("cancel", selector, UNFINISHED_STATES, terminate=terminate or None)
         return Cancellation(operation, terminate=terminate).run(dry_run, on_progress)

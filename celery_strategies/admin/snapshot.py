@@ -166,7 +166,7 @@ def get_queued_state(queue: str, job_list: JobList, paused: Collection[LimitId])
 
 @dataclass(frozen=True)
 class TenantState:
-    """A tenant in one queue. Scheduled and failed jobs are not tracked by tenant."""
+    """A tenant in one queue. Its scheduled and finished jobs are not counted."""
 
     #: None groups the jobs that have no tenant.
     name: str | None

@@ -21,7 +21,7 @@ POLL_TIMEOUT = 1
 #: What a full server does under each kind of eviction policy.
 EVICTIONS = {
     "allkeys": "evicts jobs",
-    "volatile": "keeps its jobs, but forgets rates, back-offs, unique keys, crash counts, and any results and chords",
+    "volatile": "keeps its jobs, but forgets rates, back-offs, unique keys, and any results and chords",
 }
 OUT_OF_MEMORY = Finding(
     "memory",

@@ -125,9 +125,7 @@ def list_jobs(client: Client, max_rows: int, as_json: bool, **conditions: Any) -
     if page.has_more:
         click.echo("More jobs match: -n 0 prints all.")
     if page.may_be_incomplete:
-        click.echo(
-            "Jobs may be missing, because a queue is being classified or edited. Try again shortly."
-        )
+        click.echo("Jobs may be missing, because a queue is being classified. Try again shortly.")
     if page.unknown_age:
         click.echo(f"Left out {format_count(page.unknown_age)} of unknown age.")
     if count := page.unknown_custom_states:

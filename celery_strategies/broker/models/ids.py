@@ -123,7 +123,7 @@ class LimitId(NamedTuple):
 
 
 class SubqueueId(NamedTuple):
-    """Identify a subqueue: a FIFO list of one tenant's jobs within one priority of a queue."""
+    """Identify a subqueue: one tenant's jobs, in their order, within one priority of a queue."""
 
     #: None for jobs without a tenant.
     tenant: str | None = None
