@@ -52,7 +52,12 @@ def get_workers(store: Store, now: float, name: str | None = None) -> list[Worke
         is_alive = now < lease_expiry and b"missing" not in fields
         records = [ReservationRecord.parse(fields[slot]) for slot in fields if slot.isdigit()]
         jobs = [
-            RunningJob(*vars(each).values(), info.name, is_alive, each.delivery_tag.fetched_at)
+            RunningJob(
+                **vars(each),
+                worker=info.name,
+                worker_is_alive=is_alive,
+                started_at=each.delivery_tag.fetched_at,
+            )
             for each in records
         ]
         workers.append(
