@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Iterable, Iterator, MutableMapping
 from contextlib import contextmanager
-from typing import Any, TypeGuard
+from itertools import islice
+from typing import Any, TypeGuard, TypeVar
+
+T = TypeVar("T")
 
 
 @contextmanager
@@ -17,6 +20,13 @@ def override_item(mapping: MutableMapping[str, Any], key: str, value: object) ->
     finally:
         mapping.pop(key, None)
         mapping.update(previous)
+
+
+def batched(items: Iterable[T], size: int) -> Iterator[list[T]]:
+    """Yield lists of up to *size* items. ``itertools.batched`` needs Python 3.12."""
+    iterator = iter(items)
+    while batch := list(islice(iterator, size)):
+        yield batch
 
 
 def is_number(value: object) -> TypeGuard[float]:

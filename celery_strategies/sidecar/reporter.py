@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterator
-from itertools import islice
 
 from celery_strategies.broker.models import HeartbeatReply, is_broadcast_queue
 from celery_strategies.broker.store import Store
@@ -13,6 +12,7 @@ from celery_strategies.broker.usage.encoding import encode_report
 from celery_strategies.broker.usage.models import Usage, UsageByTenant
 from celery_strategies.broker.usage.storage import fold_reports, send_reports
 from celery_strategies.ipc.shared import SharedState
+from celery_strategies.utils import batched
 
 #: Seconds between two reports of a busy worker. A machine that fails loses the usage since the last one.
 REPORT_INTERVAL = 1
@@ -50,10 +50,9 @@ class UsageReporter:
         reports, state = self._collect(), self._worker.table.worker
         busy_queues = sum(map(bool, reports.values()))
         self.next_run += self._interval * (max(0, busy_queues - 1) // BATCH_SIZE)
-        pending = iter(reports.items())
-        while batch := dict(islice(pending, BATCH_SIZE)):
+        for batch in batched(reports.items(), BATCH_SIZE):
             state.usage_report_number += 1
-            self._unconfirmed.append((state.usage_report_number, batch))
+            self._unconfirmed.append((state.usage_report_number, dict(batch)))
         yield from self._send(store)
 
     def finish(self, store: Store) -> None:

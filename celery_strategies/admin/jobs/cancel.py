@@ -12,7 +12,6 @@ from typing import Any
 from celery import signals
 from celery.exceptions import TaskRevokedError
 from celery.states import REVOKED
-from celery.utils.functional import chunks
 
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.jobs.operation import MAX_ATTEMPTS, Operation, ProgressCallback
@@ -26,6 +25,7 @@ from celery_strategies.broker.operations.editing import Edit, apply_edits
 from celery_strategies.broker.operations.workers import Worker, get_workers
 from celery_strategies.cluster.control import REVOKE_RETENTION
 from celery_strategies.execution.failures import read_request
+from celery_strategies.utils import batched
 
 #: The pools that cannot interrupt a job from outside.
 UNINTERRUPTIBLE_POOLS = ("solo", "threads")
@@ -86,7 +86,7 @@ class Cancellation:
     def apply(self, jobs: Iterable[Job]) -> None:
         """Revoke jobs as a search finds them, and then remove those that wait. They may have moved or started since."""
         task_ids, listed = list[str](), list[Job]()
-        for batch in chunks(iter(self._select(jobs)), BATCH_SIZE):
+        for batch in batched(self._select(jobs), BATCH_SIZE):
             self._revoke(batch)
             task_ids += [job.id for job in batch]
             listed += [job for job in batch if not job.stored.record]
@@ -96,7 +96,7 @@ class Cancellation:
         if moved := self._remove_waiting(listed):
             selector = self._select_again(moved, UNFINISHED_STATES)
             self._remove_waiting(list(Search(self._app, self._store, selector)))
-        for left in chunks(iter(task_ids), BATCH_SIZE):
+        for left in batched(task_ids, BATCH_SIZE):
             for _ in range(MAX_ATTEMPTS):
                 if not (left := self._remove_waiting(self._read_records(left))):
                     break
@@ -213,7 +213,7 @@ class Cancellation:
     def _broadcast(self, task_ids: Iterable[str], *, terminate: bool = False) -> None:
         """Send Celery's ``revoke`` command. A stock worker does not read the revokes in Redis."""
         if self._app.conf.worker_enable_remote_control:
-            for batch in chunks(iter(task_ids), BATCH_SIZE):
+            for batch in batched(task_ids, BATCH_SIZE):
                 self._app.control.revoke(batch, terminate=terminate)
 
     def _terminate_jobs(self, running: Sequence[Job]) -> dict[str, str | None]:

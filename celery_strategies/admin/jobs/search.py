@@ -16,7 +16,6 @@ from functools import cache, cached_property, partial
 from itertools import chain
 
 from celery import Celery
-from celery.utils.functional import chunks
 from kombu import Queue
 
 from celery_strategies.admin.collect import (
@@ -45,6 +44,7 @@ from celery_strategies.broker.operations.workers import Worker, get_worker_name,
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.settings import read_settings
+from celery_strategies.utils import batched
 
 #: Subqueues whose lengths one pipeline reads.
 SUBQUEUES_PER_READ = 100
@@ -325,7 +325,7 @@ class StoreSearch:
                     not each.throttled_by,
                 )
             )
-            for part in chunks(iter(index), SUBQUEUES_PER_READ):
+            for part in batched(index, SUBQUEUES_PER_READ):
                 for each in queries.measure_subqueues(self.store, part):
                     # Jobs that were set aside before their queue had tenants are in the subqueues without one.
                     is_foreign = tenant and options.tenant_header and each.tenant is None

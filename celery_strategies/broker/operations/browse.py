@@ -7,7 +7,6 @@ import heapq
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
 from typing import NamedTuple
 
 from celery_strategies.broker.batching import execute_batched
@@ -23,6 +22,7 @@ from celery_strategies.broker.models.records import parse_member
 from celery_strategies.broker.operations.queries import JobList, get_tenant_range
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.store.base import PAGE_SIZE
+from celery_strategies.utils import batched
 
 #: The most bytes and the most messages of one read from Kombu's keys.
 MAX_BATCH_BYTES, MAX_BATCH_SIZE = 500_000, 500
@@ -173,8 +173,8 @@ class MessageReader:
             ranges = [(keys.by_tenant(queue), prefix) for prefix in prefixes]
         parts = [self._iter_members(key, prefix, last) for key, prefix in ranges]
         members = heapq.merge(*parts, reverse=last is None)
-        while references := [parse_member(each)[1] for each in islice(members, PAGE_SIZE)]:
-            records = self.store.read_records(references)
+        for page in batched(members, PAGE_SIZE):
+            records = self.store.read_records([parse_member(each)[1] for each in page])
             yield [StoredJob.from_record(each) for each in records if each.state is state]
 
     def _iter_members(self, key: str, prefix: bytes, last: bytes | None) -> Iterator[bytes]:

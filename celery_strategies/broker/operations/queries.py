@@ -12,8 +12,6 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from celery.utils.functional import chunks
-
 from celery_strategies.broker import constants
 from celery_strategies.broker.batching import execute_batched, scan_keys
 from celery_strategies.broker.models import (
@@ -30,7 +28,7 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.models.records import format_time_bound, parse_member
 from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.store import Store
-from celery_strategies.utils import is_number
+from celery_strategies.utils import batched, is_number
 
 #: Which list holds a queued job: Kombu's, or one of the two parts of a subqueue.
 ListKind: TypeAlias = Literal["kombu", "due", "jobs"]
@@ -426,7 +424,7 @@ def scan_tenants(store: Store, queue: str) -> Iterator[list[str | None]]:
                     seen.add(tenant)
                     yield tenant
 
-    return chunks(scan(), SAMPLE_SIZE)
+    return batched(scan(), SAMPLE_SIZE)
 
 
 def _read_index(

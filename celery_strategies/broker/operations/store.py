@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from celery.utils.functional import chunks
 from kombu import Connection
 
 from celery_strategies.broker.connect import REPLY_TIMEOUT, Broker, get_address, split_failover_list
@@ -20,6 +19,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.store.base import PAGE_SIZE
+from celery_strategies.utils import batched
 
 
 class OperatorStore(Store):
@@ -93,7 +93,7 @@ class OperatorStore(Store):
     def restore_references(self, *, dry_run: bool) -> Counter[str]:
         """Read all records, and put back the jobs that no fetch would reach. Return their number for each queue."""
         references = (reference for reference, _ in self.scan_items("HSCAN", self.keys.records))
-        pages = chunks(references, PAGE_SIZE)
+        pages = batched(references, PAGE_SIZE)
         replies = (self.run_script("restore_references", int(dry_run), *page) for page in pages)
         return Counter(queue.decode() for reply in replies for queue in reply)
 

@@ -23,6 +23,7 @@ from celery_strategies.broker.models import (
     get_broadcast_queue,
 )
 from celery_strategies.broker.store.base import PAGE_SIZE, BaseStore
+from celery_strategies.utils import batched
 
 
 class WorkerOperations(BaseStore):
@@ -164,10 +165,7 @@ class WorkerOperations(BaseStore):
             max_ids: Beyond this number, or fewer on a small server, the ids that expire first are forgotten.
             renew: False for ids that were only learned from others, which must not keep each other's revokes alive.
         """
-        for start in range(0, len(task_ids), PAGE_SIZE):
-            page = (
-                str(each).encode(errors="replace") for each in task_ids[start : start + PAGE_SIZE]
-            )
+        for page in batched((str(each).encode(errors="replace") for each in task_ids), PAGE_SIZE):
             self.run_script("revoke", ttl, max_ids, int(renew), *page)
 
     def is_revoked(self, task_id: str, reference: bytes) -> bool:
