@@ -104,7 +104,7 @@ def test_repair_recovers_jobs_after_keys_were_deleted(
     for key in ("strategies:queues", "strategies:{jobs}:subqueues:0", "strategies:{jobs}:state"):
         redis.client.delete(key)
     assert web1.fetch(ack=done) is None
-    broken = "jobs: unreachable jobs of 1 tenant"
+    broken = "jobs: 2 unreachable jobs"
     assert doctor()["keys"] == broken
     assert command("repair").splitlines() == [
         f"repaired: {broken}",
