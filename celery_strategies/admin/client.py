@@ -44,15 +44,14 @@ from celery_strategies.admin.models import (
 )
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.rollback import await_heartbeats, roll_back_queue, validate_rollback
-from celery_strategies.admin.snapshot import QUEUED_STATES, UNFINISHED_STATES, JobState, Snapshot
+from celery_strategies.admin.snapshot import UNFINISHED_STATES, UNSTARTED_STATES, JobState, Snapshot
 from celery_strategies.admin.targets import check_tenant, find_stores
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
-from celery_strategies.broker.models import Retention, is_broadcast_queue
+from celery_strategies.broker.models import Backlog, Retention, is_broadcast_queue
 from celery_strategies.broker.models.ids import Target, parse_name
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
-from celery_strategies.broker.operations.backlog import Backlog, count_backlog
 from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.operations.diagnostics import probe_writes
 from celery_strategies.broker.operations.editing import Edit
@@ -154,7 +153,7 @@ class Client:
         name = None if tenant is ... else parse_name("tenant", tenant)
         priorities = get_own_priorities(self.app, self.store, queue)
         parts = [
-            count_backlog(each, queue, priorities, name, self._tenant_header)
+            each.count_backlog(queue, priorities, name, self._tenant_header)
             for each in self.store.partitions.get_mapped(queue)
         ]
         return Backlog(*map(sum, zip(*parts, strict=True)))
@@ -423,9 +422,9 @@ class Client:
             on_progress: Called now and then with the number of jobs changed so far.
 
         Raises:
-            StrategiesError: The selector includes only running or failed jobs.
+            StrategiesError: The selector includes only running or finished jobs.
         """
-        operation = self._begin("run now", selector, {JobState.SCHEDULED, *QUEUED_STATES})
+        operation = self._begin("run now", selector, UNSTARTED_STATES)
         now = operation.search.now
 
         def run_now(job: Job) -> Edit | str | None:
@@ -468,7 +467,7 @@ class Client:
             on_progress: Called now and then with the number of jobs changed so far.
 
         Raises:
-            StrategiesError: The queue is unknown or for broadcasts, or only failed jobs are selected.
+            StrategiesError: The queue is unknown or for broadcasts, or only finished jobs are selected.
             ValueError: The queue's name is invalid.
         """
         operation = self._begin("move", selector, UNFINISHED_STATES, to=to)
@@ -516,7 +515,7 @@ class Client:
             on_progress: Called now and then with the number of jobs removed so far.
 
         Raises:
-            StrategiesError: Only failed jobs are selected.
+            StrategiesError: Only finished jobs are selected.
         """
         operation = self._begin("cancel", selector, UNFINISHED_STATES, terminate=terminate or None)
         return Cancellation(operation, terminate=terminate).run(dry_run, on_progress)

@@ -10,8 +10,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from celery_strategies.broker.connect import validate_broker, validate_server
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
-from celery_strategies.broker.models import QueueSpec
-from celery_strategies.broker.operations.diagnostics import get_type
+from celery_strategies.broker.operations.diagnostics import describe_foreign_key
 from celery_strategies.cluster.stores import PartitionStore, open_partitions
 from celery_strategies.errors import StrategiesError, truncate_line
 
@@ -52,9 +51,8 @@ def describe_errors(app: Celery, store: PartitionStore) -> Iterator[None]:
         ) from None
     except ResponseError as error:
         cause = str(error).rstrip(".")
-        for key in store.keys.kombu_lists(map(QueueSpec, app.amqp.queues)):
-            if "WRONGTYPE" in cause and (actual := get_type(store, key)) not in ("list", "none"):
-                cause = f"the key {key} is a {actual}, not a list: rename or delete it"
+        if "WRONGTYPE" in cause:
+            cause = describe_foreign_key(store, app.amqp.queues) or cause
         raise StrategiesError(f"Redis refused a command: {cause}") from None
 
 
