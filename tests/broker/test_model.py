@@ -81,7 +81,7 @@ PERMANENT_KEYS = (
     r"|\{\w+\}:(state|marker|failed|succeeded|by_tenant|evictable|protected)"
 )
 PERMANENT_FIELDS = (
-    r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
+    r"size|unadopted|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
     r"|priorities|(succeeded|evictable|protected)_bytes"
 )
 
