@@ -21,11 +21,6 @@ def get_server_info(store: Store) -> dict[str, str]:
     return dict(line.split(":", 1) for line in lines if ":" in line)
 
 
-def get_type(store: Store, key: str) -> str:
-    """Return the type of a key, which is ``none`` if it does not exist."""
-    return store.connection.execute("TYPE", key).decode()
-
-
 def requires_full_coverage(store: Store) -> bool | None:
     """Return whether a cluster stops when one shard is down. None if ``CONFIG`` is refused, as managed services do."""
     [reply] = store.connection.pipeline(("CONFIG", "GET", "cluster-require-full-coverage"))
