@@ -447,6 +447,19 @@ def test_a_job_that_ended_at_its_time_limit_does_not_prove_that_no_slot_was_free
     assert "G7 blame" not in history.fail_job("a", 1.1, "worker lost: w1@checker exited").check()
 
 
+@pytest.mark.parametrize(
+    ("behavior", "full_at", "is_allowed"),
+    [("overrun", 0, True), ("overrun", 9, False), ("succeed", 0, False)],
+)
+def test_an_outcome_goes_unrecorded_only_if_a_child_ends_beside_a_full_backend(
+    behavior, full_at, is_allowed
+):
+    history = Builder().add(full_at, "fault", end=full_at + 2, text="redis_full:results")
+    history.publish("a", result="FAILURE WorkerLostError", behavior=behavior).run("a", 0)
+    history.fail_job("a", 1, "worker lost, and cannot record the outcome: OutOfMemoryError")
+    assert ("G7 blame" not in history.check()) == is_allowed
+
+
 @pytest.mark.parametrize("percent", [50, 75])
 def test_a_percent_limit_is_a_share_of_all_slots(percent):
     history = Builder(limit=Limit("queue", percent=percent))

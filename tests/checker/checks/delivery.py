@@ -168,6 +168,13 @@ def _is_failed_job_justified(history: History, job: Job, reason: str, time: floa
         _find_possible_losses(history, job, time),
         history.published[job.id].start,
     )
+    if reason.startswith("worker lost, and cannot record the outcome"):
+        # A child process has ended while the result backend refused writes.
+        has_died = job.behavior in ("overrun", "terminate") or any(
+            loss.part == "child" for loss in losses
+        )
+        outages = history.extend(history.find_faults("redis_full:results"), 1)
+        return has_died and any(start <= time <= end for start, end in outages)
     if reason.startswith("worker lost"):
         return job.acks == "early" and any(
             loss.part != "child"
