@@ -1,4 +1,4 @@
-"""Build a :class:`~celery_strategies.admin.snapshot.Snapshot` from the broker's records."""
+"""Build a :class:`~celery_strategies.admin.snapshot.Snapshot` from what the broker stores."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueOption
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.broker.operations.limits import Limit, get_limits, get_overrides
-from celery_strategies.broker.operations.queries import JobList, QueueRecord
+from celery_strategies.broker.operations.queries import JobList, StoredQueue
 from celery_strategies.broker.operations.workers import RunningJob, Worker, count_slots, get_workers
 from celery_strategies.broker.usage.models import DEFAULT_PERIOD, Stats, UsageByTenant, shorten_name
 from celery_strategies.broker.usage.storage import get_usage
@@ -282,13 +282,13 @@ class _Collector:
 
     def collect_queue(self, name: str, usage_period: float, tenant: str | None) -> Queue:
         """Read one queue. A plain one has no stored options, and cannot have subqueues."""
-        record = queries.get_queue(
+        stored = queries.get_queue(
             self.store, name, get_own_priorities(self.app, self.store, name), self.now
         )
         options = self.options.get(name, QueueOptions())
         counters, intervals = get_usage(self.store, name, self.now, usage_period)
         usage = UsageByTenant.add_up(intervals).keep_heaviest(MAX_USAGE_NAMES)
-        named = {None, tenant, *usage.tenants, *record.weight_overrides, *options.tenant_limits}
+        named = {None, tenant, *usage.tenants, *stored.weight_overrides, *options.tenant_limits}
         named.update(job.tenant for job in self.jobs_by_queue[name])
         named.update(each.name for each in self.overrides if each.scope in ("tenant", "overall"))
         size, subqueues = SMALL_SAMPLE_SIZE if tenant else None, []
@@ -297,31 +297,31 @@ class _Collector:
         sequences = queries.get_stopped(self.store, name).items() if options.stop_at_failure else ()
         stopped = [StoppedSequence(name, *each, has_failed) for each, has_failed in sequences]
         self.stopped_limit_ids.update(each.limit_id for each in stopped)
-        record = record._replace(
-            kombu_lists=mark_blocked(record.kombu_lists, subqueues, options, stopped)
+        stored = stored._replace(
+            kombu_lists=mark_blocked(stored.kombu_lists, subqueues, options, stopped)
         )
         subqueues = mark_blocked(subqueues, subqueues, options, stopped)
         stopping_jobs = sum(each.has_failed for each in stopped)
-        self._add_limit_backlogs(name, record.kombu_lists + subqueues)
+        self._add_limit_backlogs(name, stored.kombu_lists + subqueues)
         [limit] = self._collect_limits([LimitId.for_queue(name)], options)
-        tenants = self._collect_tenants(name, options, record, subqueues, usage)
+        tenants = self._collect_tenants(name, options, stored, subqueues, usage)
 
         states = Counter[JobState]()
-        for job_list in record.kombu_lists + subqueues:
+        for job_list in stored.kombu_lists + subqueues:
             states[get_queued_state(name, job_list, self.paused)] += job_list.total
         counts = JobCounts(
             waiting=states[JobState.WAITING],
-            scheduled=record.scheduled,
+            scheduled=stored.scheduled,
             throttled=states[JobState.THROTTLED],
             paused=states[JobState.PAUSED],
             running=len(self.jobs_by_queue[name]),
-            failed=record.failed_jobs,
-            succeeded=record.succeeded,
+            failed=stored.failed_jobs,
+            succeeded=stored.succeeded,
         )
         workers = [worker for worker in self.workers if worker.is_alive and name in worker.queues]
         workers = [worker for worker in workers if not worker.stopping]
         top_priority = max((worker.consumer_priority for worker in workers), default=0)
-        lock_holders = (worker.name for worker in self.workers if worker.id == record.lock_owner)
+        lock_holders = (worker.name for worker in self.workers if worker.id == stored.lock_owner)
         totals, recent = counters.tasks, usage.tasks
         is_measured = workers or any(each.attempts for each in recent.values())
         window_seconds = max(1, usage.seconds) if is_measured else None
@@ -329,8 +329,8 @@ class _Collector:
             name=name,
             options=options,
             counts=counts,
-            due=record.due,
-            kombu_lists=record.kombu_lists,
+            due=stored.due,
+            kombu_lists=stored.kombu_lists,
             subqueues=subqueues,
             tenants={tenant.name: tenant for tenant in tenants},
             running_jobs=self.jobs_by_queue[name],
@@ -345,14 +345,14 @@ class _Collector:
                 task: _build_activity(stats, recent.get(task, Stats()), window_seconds)
                 for task, stats in totals.items()
             },
-            failed_not_run=max(0, record.failed_jobs - record.evictable - stopping_jobs),
+            failed_not_run=max(0, stored.failed_jobs - stored.evictable - stopping_jobs),
             stopped_sequences=stopped,
-            unique_keys=record.unique_keys,
-            failed_dropped=record.evicted,
+            unique_keys=stored.unique_keys,
+            failed_dropped=stored.evicted,
             usage=usage,
             usage_counters=counters,
         )
-        return add_waits(self.reader, queue, record, self.now)
+        return add_waits(self.reader, queue, stored, self.now)
 
     def collect_task_limits(self) -> dict[LimitId, Limit]:
         """Read the task limits that are overridden or paused, or have jobs in the queues collected so far."""
@@ -391,13 +391,13 @@ class _Collector:
         self,
         queue: str,
         options: QueueOptions,
-        record: QueueRecord,
+        stored: StoredQueue,
         subqueues: list[JobList],
         usage: UsageByTenant,
     ) -> list[TenantState]:
         """Return the tenants that have jobs, usage or an operator's change: paused ones first, then by backlog."""
         running = Counter(job.tenant for job in self.jobs_by_queue[queue])
-        names = {*(subqueue.tenant for subqueue in subqueues), *running, *record.weight_overrides}
+        names = {*(subqueue.tenant for subqueue in subqueues), *running, *stored.weight_overrides}
         names.update(each.name for each in self.overrides if each[:2] == ("tenant", queue))
         if options.tenant_header:
             names |= usage.tenants.keys() - set(map(shorten_name, names))
@@ -409,7 +409,7 @@ class _Collector:
         # A queue stores a tenant's weight only while the tenant has a backlog.
         jobs = sorted(self.jobs_by_queue[queue], key=lambda job: job.started_at)
         weights = {job.tenant: job.weight for job in jobs}
-        weights |= queries.get_weights(self.store, queue, subqueues) | record.weight_overrides
+        weights |= queries.get_weights(self.store, queue, subqueues) | stored.weight_overrides
         tenants = [
             TenantState(
                 name=name,

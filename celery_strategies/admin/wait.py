@@ -10,12 +10,12 @@ from celery_strategies.admin.messages import MessageSummary, summarize_message
 from celery_strategies.admin.snapshot import Queue, Wait
 from celery_strategies.broker.models import STARVATION_SECONDS
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
-from celery_strategies.broker.operations.queries import JobList, QueueRecord
+from celery_strategies.broker.operations.queries import JobList, StoredQueue
 
 
-def add_waits(reader: MessageReader, queue: Queue, record: QueueRecord, now: float) -> Queue:
+def add_waits(reader: MessageReader, queue: Queue, state: StoredQueue, now: float) -> Queue:
     """Return a queue with its wait, those of its tenants, and the time for which it has been stalled."""
-    fingerprint, next_since = record.next_job or (None, now)
+    fingerprint, next_since = state.next_job or (None, now)
     stalled_seconds = 0.0
     ages: dict[JobList, Wait | None] = {}
     # These lists count for the queue. A tenant or task that exceeds its limit delays only itself, as intended.
@@ -39,8 +39,8 @@ def add_waits(reader: MessageReader, queue: Queue, record: QueueRecord, now: flo
                 age = age or Wait(stalled_seconds, is_lower_bound=True)
         ages[job_list] = age
     queue_ages = [ages[each] for each in ready] + [None for each in ready if each.unlisted]
-    if record.first_due is not None and not queue.limit.paused_until:
-        queue_ages.append(Wait(max(0, now - record.first_due)))
+    if state.first_due is not None and not queue.limit.paused_until:
+        queue_ages.append(Wait(max(0, now - state.first_due)))
     by_tenant = defaultdict[str | None, set[JobList]](set)
     for job_list in ages.keys() - queue.kombu_lists:
         by_tenant[job_list.tenant].add(job_list)

@@ -5,7 +5,7 @@ Producers and workers never import this package.
 
 from __future__ import annotations
 
-from celery_strategies.testing.jobs import JobRecord
+from celery_strategies.testing.jobs import Attempt
 from celery_strategies.testing.worker import Worker
 
-__all__ = ["JobRecord", "Worker"]
+__all__ = ["Attempt", "Worker"]

@@ -22,8 +22,8 @@ from celery_strategies.settings import Settings
 
 
 @dataclass
-class JobRecord:
-    """One attempt at a job, as its message describes it. A retry is another record with the same id.
+class Attempt:
+    """One attempt at a job, as its message describes it. A retry is another attempt with the same id.
 
     So is each run of a job that has yielded at a checkpoint. A yield or a cancel is not an error.
 
@@ -55,7 +55,7 @@ class JobRecord:
     error: BaseException | None = None
 
 
-def read_job(raw: bytes, queue: str, channel: Any, settings: Settings) -> JobRecord:
+def read_job(raw: bytes, queue: str, channel: Any, settings: Settings) -> Attempt:
     """Decode a stored message, including its body, with a channel of the app's connection."""
     envelope = decode_envelope(raw)
     body = Message(envelope, channel=channel).decode()
@@ -64,7 +64,7 @@ def read_job(raw: bytes, queue: str, channel: Any, settings: Settings) -> JobRec
         body = body["args"], body["kwargs"]
     summary = summarize_message(envelope)
     eta = max(summary.eta or 0, summary.due_at or 0)
-    return JobRecord(
+    return Attempt(
         task=summary.task or "",
         args=tuple(body[0]),
         kwargs=body[1],

@@ -28,7 +28,7 @@ from celery_strategies.settings import read_settings
 from celery_strategies.testing import isolation
 from celery_strategies.testing.clock import Clock
 from celery_strategies.testing.in_process import InProcessWorker
-from celery_strategies.testing.jobs import HeldDelivery, JobRecord, YieldingCheckpointer, read_job
+from celery_strategies.testing.jobs import Attempt, HeldDelivery, YieldingCheckpointer, read_job
 from celery_strategies.testing.redirect import redirect_app
 from celery_strategies.testing.server import TemporaryRedis
 
@@ -79,7 +79,7 @@ class Worker:
         self._created_at = clock.time()
         self._channel = cleanup.enter_context(app.connection_for_read()).default_channel
         #: The jobs that have started but not run, oldest first, by slot.
-        self._held: dict[int, tuple[HeldDelivery, JobRecord]] = {}
+        self._held: dict[int, tuple[HeldDelivery, Attempt]] = {}
         self._fetched: HeldDelivery | None = None
         self._interrupts = False
         self._consumed: list[str] = []
@@ -101,7 +101,7 @@ class Worker:
         """The time of the stopped clock, in UTC."""
         return datetime.fromtimestamp(self._clock.time(), timezone.utc)
 
-    def queued(self, task: Task | str | None = None) -> list[JobRecord]:
+    def queued(self, task: Task | str | None = None) -> list[Attempt]:
         """Return the jobs that have not started, in the order of their publication.
 
         That includes jobs that wait for their ETA, a limit or the end of a pause.
@@ -119,7 +119,7 @@ class Worker:
 
     def run(
         self, seconds: float = 0, *, propagate: bool = True, interrupt: bool = False
-    ) -> list[JobRecord]:
+    ) -> list[Attempt]:
         """Run jobs one after another, including those that they publish, until none can start.
 
         Jobs that `start()` has started run first.
@@ -141,7 +141,7 @@ class Worker:
         __tracebackhide__ = True
         if not 0 <= seconds < math.inf:
             raise ValueError(f"seconds = {seconds!r}: must be a finite number, and not negative")
-        end, jobs = round(self._clock.time() + seconds, 3), list[JobRecord]()
+        end, jobs = round(self._clock.time() + seconds, 3), list[Attempt]()
         with self._working(), patch.object(self, "_interrupts", interrupt):
             while True:
                 while self._held or self._start_next(0, propagate, jobs):
@@ -154,7 +154,7 @@ class Worker:
                 delay = math.inf if delay_ms is None else max(delay_ms, 1) / 1000
                 self._advance(min(delay, remaining))
 
-    def start(self, slots: int) -> list[JobRecord]:
+    def start(self, slots: int) -> list[Attempt]:
         """Start as many jobs at once as a worker with this many slots would, and hold them before their first line.
 
         The jobs count as running until `run()` lets them finish. Use this to show that a concurrency limit holds.
@@ -226,7 +226,7 @@ class Worker:
         for index in set(range(MAX_SLOTS)) - self._held.keys():
             phases[index] = Phase.IDLE if index < slots else Phase.UNUSED
 
-    def _start_next(self, slot: int, propagate: bool, jobs: list[JobRecord]) -> bool:
+    def _start_next(self, slot: int, propagate: bool, jobs: list[Attempt]) -> bool:
         """Let a slot fetch until a job has started, and return False if none can."""
         __tracebackhide__ = True
         while True:
@@ -260,7 +260,7 @@ class Worker:
         """Return the delivery of the last fetch, if it has found a job. Type checkers miss that a fetch sets it."""
         return self._fetched
 
-    def _finish_oldest(self, propagate: bool, jobs: list[JobRecord]) -> None:
+    def _finish_oldest(self, propagate: bool, jobs: list[Attempt]) -> None:
         """Run the task of the job that has started first."""
         __tracebackhide__ = True
         slot = next(iter(self._held))
@@ -275,8 +275,8 @@ class Worker:
         if must_raise and error:
             raise error
 
-    def _describe(self, delivery: HeldDelivery) -> JobRecord:
-        """Return the record of a job that has just been fetched."""
+    def _describe(self, delivery: HeldDelivery) -> Attempt:
+        """Return the attempt that has just been fetched."""
         reservation, settings = delivery.reservation, delivery.context.settings
         job = read_job(reservation.message or b"", reservation.queue, self._channel, settings)
         job.started_at, job.error = round(self._clock.time() - self._created_at, 3), delivery.error

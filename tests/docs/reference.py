@@ -28,7 +28,7 @@ PUBLIC_NAMES = {
     "lifespan fencing_token",
     "Jobs and queues": "Client JobSelector JobState Backlog admin.Job",
     "Topics and consumers": "topics.EventBus StrategyConsumerMixin",
-    "Testing": "testing.Worker testing.JobRecord",
+    "Testing": "testing.Worker testing.Attempt",
     "Exceptions": "StrategiesError ImproperlyConfigured FairShareError LimitError UniqueKeyError CheckpointError "
     "admin.JobNotFoundError JobInterrupted JobYielded JobCancelled",
 }

@@ -48,7 +48,7 @@ from celery_strategies.broker.models.reservations import (
     Placement,
     RequeueReason,
     Reservation,
-    ReservationRecord,
+    StoredReservation,
 )
 from celery_strategies.broker.models.workers import (
     HeartbeatReply,

@@ -34,7 +34,7 @@ class Reservation(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ReservationRecord:
+class StoredReservation:
     """A reservation as stored in its worker's hash. See ``lua/core/_reservations.lua``."""
 
     delivery_tag: DeliveryTag
@@ -49,7 +49,7 @@ class ReservationRecord:
     weight: float = field(repr=False)
 
     @classmethod
-    def parse(cls, text: str | bytes) -> ReservationRecord:
+    def parse(cls, text: str | bytes) -> StoredReservation:
         """Parse the value of a slot's field."""
         # A tenant from a foreign producer need not be valid UTF-8.
         record = json.loads(text.decode(errors="replace") if isinstance(text, bytes) else text)

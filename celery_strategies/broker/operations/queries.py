@@ -120,7 +120,7 @@ class JobList(NamedTuple):
         return self.virtual_finish_time == math.inf
 
 
-class QueueRecord(NamedTuple):
+class StoredQueue(NamedTuple):
     """The stored state of a queue."""
 
     #: Only the non-empty lists.
@@ -211,20 +211,20 @@ def is_classifying(store: Store, queues: Sequence[str]) -> bool:
     return any(execute_batched(store, [("EXISTS", store.keys.classifier(each)) for each in queues]))
 
 
-class UniqueRecord(NamedTuple):
+class StoredUniqueKey(NamedTuple):
     """The state of a unique key. See ``lua/unique/_unique.lua``."""
 
     calls: int
     due_at: float | None
 
 
-def get_unique(store: Store, claim: UniqueClaim) -> UniqueRecord | None:
+def get_unique(store: Store, claim: UniqueClaim) -> StoredUniqueKey | None:
     """Return the state of a message's key, or None if the message does not hold it."""
     key = store.keys.unique(claim.key)
     token, calls, due_at = store.connection.execute("HMGET", key, "token", "calls", "due_at")
     if token != claim.token.encode():
         return None
-    return UniqueRecord(int(calls or 0), int(float(due_at)) / 1000 if due_at else None)
+    return StoredUniqueKey(int(calls or 0), int(float(due_at)) / 1000 if due_at else None)
 
 
 def get_revoke_expiries(store: Store, task_ids: Sequence[str]) -> list[float]:
@@ -255,7 +255,7 @@ def get_bound_queues(store: Store) -> set[str]:
     }
 
 
-def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -> QueueRecord:
+def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -> StoredQueue:
     """Return the state of a queue, apart from its subqueues and limits. *priorities* are those of Kombu's lists."""
     scheduled, due, first, failed_jobs, succeeded, evictable, unique_keys = execute_batched(
         store,
@@ -273,7 +273,7 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -
     state = _read_state(store, queue, ["evicted", *fields])
     overrides = json.loads(state.get("weight_overrides", "{}"))
     is_locked = abs(1000 * now - float(state.get("lock_renewed_at", 0))) < constants.LOCK_TTL_MS
-    return QueueRecord(
+    return StoredQueue(
         kombu_lists=get_kombu_lists(store, queue, priorities),
         scheduled=scheduled,
         due=due,

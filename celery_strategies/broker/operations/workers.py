@@ -8,12 +8,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from celery_strategies.broker.models import QueueOptions, ReservationRecord, WorkerInfo
+from celery_strategies.broker.models import QueueOptions, StoredReservation, WorkerInfo
 from celery_strategies.broker.store import Store
 
 
 @dataclass(frozen=True)
-class RunningJob(ReservationRecord):
+class RunningJob(StoredReservation):
     """A job that a slot has reserved."""
 
     worker: str
@@ -50,7 +50,7 @@ def get_workers(store: Store, now: float, name: str | None = None) -> list[Worke
         info = WorkerInfo.parse(fields[b"info"]) if b"info" in fields else WorkerInfo(worker_id)
         lease_ms = float(fields.get(b"lease_ms") or 1000 * info.stale_after)
         is_alive = now < lease_expiry and b"missing" not in fields
-        records = [ReservationRecord.parse(fields[slot]) for slot in fields if slot.isdigit()]
+        held = [StoredReservation.parse(fields[slot]) for slot in fields if slot.isdigit()]
         jobs = [
             RunningJob(
                 **vars(each),
@@ -58,7 +58,7 @@ def get_workers(store: Store, now: float, name: str | None = None) -> list[Worke
                 worker_is_alive=is_alive,
                 started_at=each.delivery_tag.fetched_at,
             )
-            for each in records
+            for each in held
         ]
         workers.append(
             Worker(

@@ -23,7 +23,7 @@ from celery_strategies.broker.models import (
     RaisedError,
     RequeueReason,
     Reservation,
-    ReservationRecord,
+    StoredReservation,
     SubqueueId,
     TaskLimit,
     Verdict,
@@ -248,10 +248,10 @@ class ReservationOperations(BaseStore):
         removed = self.connection.execute("HDEL", self.keys.worker(tag.worker_id), tag.encode())
         return bool(removed or self._get_reservation(tag))  # The second recognizes a repeated call.
 
-    def _get_reservation(self, tag: DeliveryTag) -> ReservationRecord | None:
+    def _get_reservation(self, tag: DeliveryTag) -> StoredReservation | None:
         """Return a reservation, or None if it has ended."""
         encoded = self.connection.execute("HGET", self.keys.worker(tag.worker_id), tag.slot)
-        reservation = encoded and ReservationRecord.parse(encoded)
+        reservation = encoded and StoredReservation.parse(encoded)
         return reservation if reservation and reservation.delivery_tag == tag else None
 
     def ack(self, tag: DeliveryTag, *, started: bool = True, stats_entry: bytes = b"") -> bool:

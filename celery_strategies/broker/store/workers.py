@@ -18,7 +18,7 @@ from celery_strategies.broker.models import (
     LockState,
     QueueOptions,
     RecoveredJobs,
-    ReservationRecord,
+    StoredReservation,
     WorkerInfo,
     get_broadcast_queue,
 )
@@ -140,15 +140,15 @@ class WorkerOperations(BaseStore):
         while reply := run_batch(None):
             yield RecoveredJobs(*reply[:2])
 
-    def get_reservations(self, worker_id: str) -> set[ReservationRecord]:
+    def get_reservations(self, worker_id: str) -> set[StoredReservation]:
         """Return a worker's reservations. The scripts report a key or a field that is invalid."""
-        records = set()
+        reservations = set()
         with suppress(ResponseError):
             for field, value in self.scan_items("HSCAN", self.keys.worker(worker_id)):
                 if field.isdigit():
                     with suppress(ValueError, KeyError, TypeError):
-                        records.add(ReservationRecord.parse(value))
-        return records
+                        reservations.add(StoredReservation.parse(value))
+        return reservations
 
     def release_locks(self, worker_id: str, queues: Iterable[str]) -> list[str]:
         """Release a worker's single active consumer locks, and return the queues whose lock it held."""

@@ -43,7 +43,7 @@ SMALL_LEDGER_BYTES = 5000
 FEWER_NAMES = (10, 5, 2, 0)
 
 
-class UsageRecord(NamedTuple):
+class StoredUsage(NamedTuple):
     """The usage of one queue."""
 
     counters: UsageCounters
@@ -127,7 +127,7 @@ def _get_allowance(store: Store) -> float:
     return max(MIN_LEDGER_BYTES, LEDGER_SHARE * (maxmemory or 0)) / (queue_count or 1)
 
 
-def get_usage(store: Store, queue: str, now: float, period: float) -> UsageRecord:
+def get_usage(store: Store, queue: str, now: float, period: float) -> StoredUsage:
     """Read a queue's counters, and the intervals that overlap the last *period* seconds.
 
     Raises:
@@ -138,9 +138,9 @@ def get_usage(store: Store, queue: str, now: float, period: float) -> UsageRecor
         ledger.add(report)
     counters, [timeline] = ledger.counters, ledger.timelines
     if counters.created_at is None:
-        return UsageRecord(counters.figures, [])
+        return StoredUsage(counters.figures, [])
     intervals = timeline.get_intervals(now - period, now, counters.created_at)
-    return UsageRecord(counters.figures, intervals)
+    return StoredUsage(counters.figures, intervals)
 
 
 def _read_ledger(
