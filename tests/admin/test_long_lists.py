@@ -128,6 +128,18 @@ def test_repeating_a_killed_edit_returns_the_rest_to_where_stock_workers_see_the
     assert [get_number(raw) for raw in reversed(redis.client.lrange("jobs", 0, -1))] == WANTED
 
 
+@pytest.mark.parametrize(
+    "options", [QueueOptions(single_active=True), QueueOptions(tenant_header="fair_key")]
+)
+def test_an_edit_hides_a_long_ordered_or_fair_queue_until_a_rollback(app, redis, store, options):
+    store.set_queue_options("jobs", options)
+    redis.client.lpush("jobs", *map(build_message, range(COUNT)))
+    assert Client(app).delete(UNWANTED).changed == COUNT // 3
+    assert redis.client.llen("jobs") == 0
+    Client(app).roll_back("jobs")
+    assert [get_number(raw) for raw in reversed(redis.client.lrange("jobs", 0, -1))] == WANTED
+
+
 def test_ctrl_c_returns_the_adopted_jobs_to_where_stock_workers_see_them(app, store, redis):
     redis.client.lpush("jobs", *map(build_message, range(COUNT)))
 
