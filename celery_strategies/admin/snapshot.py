@@ -44,6 +44,8 @@ class JobState(str, Enum):
 
 #: The states of the jobs in a backlog.
 QUEUED_STATES = frozenset((JobState.WAITING, JobState.THROTTLED, JobState.PAUSED))
+#: The states of the jobs that wait, for a slot or for their time.
+UNSTARTED_STATES = {JobState.SCHEDULED, *QUEUED_STATES}
 #: The states of the jobs that have ended, and are kept.
 FINISHED_STATES = (JobState.FAILED, JobState.SUCCEEDED)
 UNFINISHED_STATES = set(JobState).difference(FINISHED_STATES)
@@ -164,7 +166,7 @@ def get_queued_state(queue: str, job_list: JobList, paused: Collection[LimitId])
 
 @dataclass(frozen=True)
 class TenantState:
-    """A tenant in one queue. Scheduled and failed jobs are not tracked by tenant."""
+    """A tenant in one queue. Its scheduled and finished jobs are not counted."""
 
     #: None groups the jobs that have no tenant.
     name: str | None

@@ -74,7 +74,7 @@ def test_both_queues_keep_their_order_in_a_move(app, store, backlog, redis):
     assert jobs.move(UNWANTED, "other", create=True).changed == COUNT // 3
     assert list_numbers(jobs) == WANTED
     assert list_numbers(jobs, "other") == list(range(0, COUNT, 3))
-    assert store.get_backlog(QueueSpec("jobs")) == len(WANTED)
+    assert store.count_backlog(*QueueSpec("jobs")).queued == len(WANTED)
     assert backlog != "plain" or redis.client.llen("jobs") == len(WANTED)
 
 
@@ -137,6 +137,19 @@ def test_an_edit_hides_a_long_ordered_or_fair_queue_until_a_rollback(app, redis,
     assert Client(app).delete(UNWANTED).changed == COUNT // 3
     assert redis.client.llen("jobs") == 0
     Client(app).roll_back("jobs")
+    assert [get_number(raw) for raw in reversed(redis.client.lrange("jobs", 0, -1))] == WANTED
+
+
+@pytest.mark.parametrize("other", ["delete", "cancel"])
+def test_an_edit_misses_nothing_when_another_one_of_the_same_list_ends(app, redis, other):
+    redis.client.lpush("jobs", *map(build_message, range(COUNT)))
+    others = [getattr(Client(app), other)]
+
+    def run_other(changed):
+        if others:
+            others.pop()(JobSelector(queue="jobs", task="absent"))
+
+    assert Client(app).delete(UNWANTED, on_progress=run_other).changed == COUNT // 3
     assert [get_number(raw) for raw in reversed(redis.client.lrange("jobs", 0, -1))] == WANTED
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import uuid
+from collections.abc import Iterable
 
 from celery_strategies.broker.batching import scan_keys
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
@@ -14,12 +15,9 @@ PROBE_QUEUE = "strategies-doctor"
 
 
 def get_server_info(store: Store) -> dict[str, str]:
-    """Return the fields of ``INFO``. A hosted server may leave out some.
-
-    Raises:
-        ResponseError: The server refuses ``INFO``.
-    """
-    lines = store.connection.execute("INFO").decode().splitlines()
+    """Return the fields of ``INFO``, or none if the server refuses it. A hosted server may leave out some."""
+    [reply] = store.connection.pipeline(("INFO",))
+    lines = reply.decode().splitlines() if isinstance(reply, bytes) else []
     return dict(line.split(":", 1) for line in lines if ":" in line)
 
 
@@ -74,10 +72,18 @@ def probe_client_tracking(store: Store) -> None:
     store.connection.execute("BZPOPMIN", store.keys.nothing, 0.01)
 
 
+def describe_foreign_key(store: Store, queues: Iterable[str]) -> str | None:
+    """Name a key of another type that has the name of one of Kombu's lists, if there is one."""
+    for key in store.keys.kombu_lists(map(QueueSpec, queues)):
+        if (actual := store.connection.execute("TYPE", key).decode()) not in ("list", "none"):
+            return f"the key {key} is a {actual}, not a list: rename or delete it"
+    return None
+
+
 def find_unregistered_workers(store: Store) -> set[str]:
     """Return the ids of workers that have a hash, but no entry in the worker registry."""
     keys, execute = store.keys, store.connection.execute
-    existing = {keys.parse_worker(key) for key in scan_keys(store, keys.worker("*"))}
+    existing = {key.removeprefix(keys.worker("")) for key in scan_keys(store, keys.worker("*"))}
     registered = {worker_id.decode() for worker_id in execute("ZRANGE", keys.workers, 0, -1)}
     # Workers may have started or stopped during the scan.
     return {each for each in existing - registered if execute("EXISTS", keys.worker(each))}

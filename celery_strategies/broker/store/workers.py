@@ -23,6 +23,7 @@ from celery_strategies.broker.models import (
     get_broadcast_queue,
 )
 from celery_strategies.broker.store.base import PAGE_SIZE, BaseStore
+from celery_strategies.utils import batched
 
 
 class WorkerOperations(BaseStore):
@@ -127,7 +128,7 @@ class WorkerOperations(BaseStore):
             return reply
 
         # The script would read and sort all reservations for each batch. Only the last batch is left to it.
-        tags = {reservation.tag for reservation in self.get_reservations(worker_id)}
+        tags = {each.delivery_tag for each in self.get_reservations(worker_id)}
         oldest_first = sorted(tags, key=lambda tag: tag.fetched_at_us)
         while len(oldest_first) > UNREGISTER_BATCH_SIZE:
             if not (reply := run_batch(oldest_first[-UNREGISTER_BATCH_SIZE:])):
@@ -164,10 +165,7 @@ class WorkerOperations(BaseStore):
             max_ids: Beyond this number, or fewer on a small server, the ids that expire first are forgotten.
             renew: False for ids that were only learned from others, which must not keep each other's revokes alive.
         """
-        for start in range(0, len(task_ids), PAGE_SIZE):
-            page = (
-                str(each).encode(errors="replace") for each in task_ids[start : start + PAGE_SIZE]
-            )
+        for page in batched((str(each).encode(errors="replace") for each in task_ids), PAGE_SIZE):
             self.run_script("revoke", ttl, max_ids, int(renew), *page)
 
     def is_revoked(self, task_id: str, reference: bytes) -> bool:
