@@ -151,6 +151,13 @@ def test_a_full_redis_is_reported(doctor, app, start_redis):
     assert doctor() == {"memory": "Redis is out of memory and refuses new jobs"}
 
 
+def test_the_permission_check_leaves_no_keys_in_a_full_redis(doctor, app, start_redis):
+    server = start_redis("--maxmemory", "1")
+    app.conf.broker_url = server.url
+    doctor()
+    assert server.client.keys() == []
+
+
 @pytest.mark.parametrize(
     ("scheduled", "backlog", "options"),
     [

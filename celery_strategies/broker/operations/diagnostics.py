@@ -50,6 +50,8 @@ def probe_worker_commands(store: OperatorStore) -> None:
     keys, execute = store.keys, store.connection.execute
     worker_id = f"doctor-{uuid.uuid4().hex[:8]}"
     store.functions = None  # Workers must be able to fall back to scripts, and a check must leave no library behind.
+    # This writes nothing. A full server refuses it, and would otherwise keep a dead worker and its queue.
+    execute("SET", keys.worker(worker_id), "", "XX")
     store.heartbeat(worker_id, WorkerInfo(worker_id))
     store.set_queue_options(
         PROBE_QUEUE, QueueOptions(tenant_header="tenant", weight_header="weight")
