@@ -161,7 +161,7 @@ def test_the_permission_check_leaves_no_keys_in_a_full_redis(doctor, app, start_
 @pytest.mark.parametrize(
     ("scheduled", "backlog", "options"),
     [
-        ("a", "3 jobs of whale in jobs", "--queue jobs --tenant whale"),
+        ("a", "about 3 jobs of whale in jobs", "--queue jobs --tenant whale"),
         ("a b c d e", "5 jobs in other", "--queue other"),
     ],
 )
@@ -181,6 +181,17 @@ def test_the_largest_backlog_of_a_full_redis_is_named(
     [finding] = [each for each in run_checks(app) if "largest backlog" in each.message]
     assert finding.message.endswith(backlog)
     assert finding.hint == f"celery strategies jobs cancel {options}"
+
+
+def test_the_owner_of_a_flood_is_named_before_it_is_sorted(app, start_redis, send, make_worker):
+    server = start_redis()
+    app.conf.broker_url = server.url
+    make_worker(strategies_fair_share=True).drain()
+    send("a b", tenant="minnow")
+    send("a b c d", tenant="whale")
+    server.client.config_set("maxmemory", 1)
+    [finding] = [each for each in run_checks(app) if "largest backlog" in each.message]
+    assert finding.hint == "celery strategies jobs cancel --queue jobs --tenant whale"
 
 
 def test_a_missing_rollback_is_reported(doctor, send, log, make_worker, start_worker, command):

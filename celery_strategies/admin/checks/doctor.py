@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import math
 import time
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cached_property, partial
@@ -15,11 +17,13 @@ from celery_strategies.admin.checks.versions import check_versions
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.formatting import build_command, format_count
+from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.connection import OutOfMemoryError, ResponseError
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.operations import diagnostics
+from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.pool import MAX_POOL_SIZE
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.checks.registry import Finding, Scope, register, run
@@ -35,6 +39,8 @@ from celery_strategies.consumer.queues import validate_strategy
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_settings
 
+#: How many messages of a list are read to find its largest tenant.
+SAMPLE_SIZE = 100
 #: About how many connections a worker has besides those of its slots, and the most that a pool's slots share.
 WORKER_CONNECTIONS = 9
 MAX_SLOT_CONNECTIONS = {
@@ -176,18 +182,28 @@ def _check_room(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[
     }
     if share >= NEARLY_FULL and any(sizes.values()):
         queue = max(sizes, key=sizes.__getitem__)
-        tenants = {
-            name: each.backlog for name, each in snapshot.queues[queue].tenants.items() if name
-        }
+        tenants = _estimate_backlogs(store, snapshot.queues[queue])
         tenant = max(tenants, key=tenants.__getitem__, default=None)
-        if tenant and tenants[tenant] >= sizes[queue] - sum(tenants.values()):
-            backlog = f"{format_count(tenants[tenant])} of {tenant}"
+        if tenant and tenants[tenant] >= sizes[queue] - tenants.total():
+            backlog = f"about {format_count(tenants[tenant])} of {tenant}"
         else:  # More jobs are scheduled or have no tenant.
             tenant, backlog = None, format_count(sizes[queue])
         message = f"Redis has little or no room, and its largest backlog is {backlog} in {queue}"
         yield Finding.warning(
             "memory", message, build_command("jobs cancel", queue=queue, tenant=tenant)
         )
+
+
+def _estimate_backlogs(store: PartitionStore, queue: Queue) -> Counter[str]:
+    """Return each tenant's backlog. On a full server, workers sort no jobs by tenant, so Kombu's lists are sampled."""
+    tenants = Counter({name: each.backlog for name, each in queue.tenants.items() if name})
+    for job_list in queue.kombu_lists:
+        step = math.ceil(job_list.length / SAMPLE_SIZE)
+        for raw in MessageReader(store).sample(job_list, step):
+            summary = summarize_message(parse_envelope(raw))
+            if tenant := summary.get_tenant(queue.options.tenant_header):
+                tenants[tenant] += step
+    return tenants
 
 
 @register("probe")

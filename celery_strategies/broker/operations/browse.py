@@ -101,6 +101,11 @@ class MessageReader:
             if not each.is_subqueue and (raw := self._execute("LINDEX", each.key, -1)):
                 yield each, StoredJob(raw, None)
 
+    def sample(self, job_list: JobList, step: int) -> Iterator[bytes]:
+        """Yield one in *step* messages of one of Kombu's lists."""
+        indexes = range(0, job_list.length, step)
+        return filter(None, (self._execute("LINDEX", job_list.key, each) for each in indexes))
+
     def iter_list(self, queue: str, job_list: JobList) -> Iterator[list[StoredJob]]:
         """Yield batches of a list's jobs in fetch order. The caller may remove those of a subqueue meanwhile."""
         if job_list.is_subqueue:
