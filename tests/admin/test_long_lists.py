@@ -204,6 +204,19 @@ def test_an_operation_changes_no_more_jobs_than_its_dry_run_has_counted(app, sto
     assert [result.changed for result in results] == [3, 3]
 
 
+def test_a_list_says_that_it_may_miss_jobs_only_while_a_backlog_is_classified(app, store, redis):
+    redis.client.lpush("jobs", *map(build_message, range(COUNT)))
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    client = Client(app)
+    assert not client.list_jobs(UNWANTED, limit=1).may_be_incomplete
+    assert store.classify("test", QueueSpec("jobs"))
+    redis.client.persist(store.keys.classifier("jobs"))  # The lease must outlast a slow machine.
+    assert client.list_jobs(UNWANTED, limit=1).may_be_incomplete
+    while store.classify("test", QueueSpec("jobs")):
+        pass
+    assert not client.list_jobs(UNWANTED, limit=1).may_be_incomplete
+
+
 def test_a_list_is_complete_while_another_operator_edits(app, store, redis):
     redis.client.lpush("jobs", *map(build_message, range(COUNT)))
     jobs, seen = Client(app), []

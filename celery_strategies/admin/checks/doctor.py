@@ -49,7 +49,7 @@ MAX_SLOT_CONNECTIONS = {
 }
 MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers with more slots each"
 #: From this share of ``maxmemory`` on, the largest backlog is named. A server that refuses jobs hovers around 1.
-NEARLY_FULL = 0.95
+FULL_SHARE = 0.95
 #: Seconds for which the replies of stock workers are remembered.
 POLL_INTERVAL = 60
 
@@ -180,7 +180,7 @@ def _check_room(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[
     sizes = {
         name: each.counts.backlog + each.counts.scheduled for name, each in snapshot.queues.items()
     }
-    if share >= NEARLY_FULL and any(sizes.values()):
+    if share >= FULL_SHARE and any(sizes.values()):
         queue = max(sizes, key=sizes.__getitem__)
         tenants = _estimate_backlogs(store, snapshot.queues[queue])
         tenant = max(tenants, key=tenants.__getitem__, default=None)

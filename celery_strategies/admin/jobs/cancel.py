@@ -51,7 +51,7 @@ class Cancellation:
         self._running: set[str] = set()
         self._removed = 0
         #: The requests of removed jobs whose callers are told once Redis has room, and whether each has a result.
-        self._untold: deque[tuple[Any, bool]] = deque()
+        self._unannounced: deque[tuple[Any, bool]] = deque()
 
     def run(self, dry_run: bool, on_progress: ProgressCallback | None) -> CancelResult:
         """Find the jobs, and cancel or only count them."""
@@ -66,7 +66,7 @@ class Cancellation:
             else:
                 self._operation.run_with_records(lambda: self.apply(self._iter_twice()))
         warnings = self._operation.warnings
-        for request, _ in self._untold:
+        for request, _ in self._unannounced:
             warnings["without a result, because Redis is still full"] += 1
             self._announce(request)
         running = self._find_running(self._running)
@@ -92,7 +92,7 @@ class Cancellation:
             listed += [job for job in batch if not job.stored.record]
         # A stock worker may take a job from Kombu's list first, and does not read the revokes in Redis.
         self._broadcast(job.id for job in listed if job.stored.job_list)
-        # An operator may have put them into another list.
+        # An operator may have moved a job into another of Kombu's lists.
         if moved := self._remove_waiting(listed):
             selector = self._select_again(moved, UNFINISHED_STATES)
             self._remove_waiting(list(Search(self._app, self._store, selector)))
@@ -162,13 +162,13 @@ class Cancellation:
             self._unreadable.add(job.id)  # A worker may be able to read it, and to tell its chord.
             return True
         # First, so that the job stays if the backend is down. But only removing jobs makes room in a full Redis.
-        has_result = not self._untold and self._store_result(verified[1])
+        has_result = not self._unannounced and self._store_result(verified[1])
         [[is_removed]] = apply_edits(self._store.partitions.get(job.partition), [Edit(job.stored)])
         if is_removed:
             self._removed += 1
-            self._untold.append((verified[1], has_result))
-        while self._untold and self._store_result(*self._untold[0], is_removed=True):
-            self._announce(self._untold.popleft()[0])
+            self._unannounced.append((verified[1], has_result))
+        while self._unannounced and self._store_result(*self._unannounced[0], is_removed=True):
+            self._announce(self._unannounced.popleft()[0])
         return is_removed
 
     def _store_result(

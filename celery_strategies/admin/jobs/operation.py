@@ -110,9 +110,11 @@ class Operation:
         called again if another operation has meanwhile returned jobs to those lists.
         """
         try:
-            returned = None
-            while returned != (returned := self._count_unadopted()):
+            while True:
+                before = self._count_unadopted()
                 self._adopt_and_call(step)
+                if self._count_unadopted() == before:
+                    break
         except BaseException:
             for part in self.search.parts:
                 part.store.close()  # The interrupted call may have left a reply unread.

@@ -397,11 +397,12 @@ class StoreSearch:
         # The record of an unfinished job says whether it is revoked.
         others = [job for job in jobs if not job.stored.record or job.failure]
         expiries = queries.get_revoke_expiries(self.store, [job.id for job in others])
-        revoked = {
-            id(job)
-            for job, expires_at in zip(others, expiries, strict=True)
-            if min(self.now, self.now if job.failure else job.sent_at or self.now) < expires_at
-        }
+        revoked = set()
+        for job, expires_at in zip(others, expiries, strict=True):
+            # A revoke applies to a message that was published before its expiry. A failed job would be published now.
+            sent_at = self.now if job.failure else min(self.now, job.sent_at or self.now)
+            if sent_at < expires_at:
+                revoked.add(id(job))
         return [replace(job, is_revoked=True) if id(job) in revoked else job for job in jobs]
 
     def _describe(self, stored: StoredJob) -> Job:

@@ -16,7 +16,7 @@
 --   redelivered_at  when the job has returned after a start (ms)
 --   properties      JSON with the job's checkpoint and the times of its back-off
 --   merged          true if the message is that of a later call of a debounced job
---   revoked
+--   revoked         true if the job must not start, or must stop at its next checkpoint
 --
 -- Both hashes have a job under its reference, which in Lua is the field `ref`. That is the task id. Ids repeat, as in a
 -- retry. So if the id is taken, the reference is '<id>\0<stamp>', and the sorted set `repeats` lists it.
