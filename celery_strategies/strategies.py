@@ -9,11 +9,15 @@ Each takes the length of every queue, in rank order, the queue of the worker's p
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Literal, TypeAlias, get_args
 
 from celery_strategies.errors import invalid_setting
+
+#: How long a job is expected to take until one of its queue has ended.
+DEFAULT_RUN_TIME_MS = 1000
 
 Strategy: TypeAlias = Literal["priority", "round_robin", "max_len", "min_len", "least_busy"]
 STRATEGIES: tuple[Strategy, ...] = get_args(Strategy)
@@ -48,6 +52,17 @@ def min_len(lengths: Counts, previous: str | None, running: Counts) -> list[str]
 def least_busy(lengths: Counts, previous: str | None, running: Counts) -> list[str]:
     """Try the queue with the fewest running jobs first. Equals take turns."""
     return sorted(round_robin(lengths, previous, running), key=lambda queue: running.get(queue, 0))
+
+
+def compute_demand(running: int, run_time: float | None, pause: float) -> int:
+    """Return how busy a queue that was passed over counts at most. ``_least_busy.lua`` explains the rule.
+
+    Args:
+        running: The running jobs of the queue's next tenant.
+        run_time: The mean seconds of that tenant's jobs, or else of the queue's, if either is known.
+        pause: The seconds since the queue's last start.
+    """
+    return running + math.floor((run_time or DEFAULT_RUN_TIME_MS / 1000) / max(0.001, pause))
 
 
 FUNCTIONS = {each.__name__: each for each in (priority, round_robin, max_len, min_len, least_busy)}

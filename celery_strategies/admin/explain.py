@@ -27,7 +27,7 @@ from celery_strategies.admin.models import Job
 from celery_strategies.admin.snapshot import FINISHED_STATES, JobState, Queue, Snapshot
 from celery_strategies.broker.constants import LOCK_TTL_MS
 from celery_strategies.broker.models import DeliveryTag, LimitId
-from celery_strategies.broker.operations.queries import JobList
+from celery_strategies.broker.operations.queries import JobList, get_demand
 from celery_strategies.broker.operations.workers import RunningJob, Worker
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
@@ -251,11 +251,12 @@ class _Explainer:
 
     def check_strategy(self) -> Iterator[str]:
         """Report the queues that each consumer's strategy would serve first."""
+        count = self._count_busy()
         for worker in self.queue.consumers:
             preferred = [
                 f"{queue.name} ({format_count(queue.counts.backlog)})"
                 for queue in self._get_rivals(worker)
-                if _is_preferred(worker, queue, self.queue)
+                if _is_preferred(worker, queue, self.queue, count)
                 and (
                     not worker.priority_across_queues
                     or self._count_jobs_above(queue, self.job_list.priority + 1)
@@ -273,6 +274,21 @@ class _Explainer:
         for name, queue in queues.items():
             if count := self._count_jobs_above(queue, self.job_list.priority):
                 yield f"{name} has {format_count(count, 'higher-priority job')}"
+
+    def _count_busy(self) -> int:
+        """Return how busy ``least_busy`` takes the job's queue to be, once it has passed it over."""
+        queue, tenant = self.queue, self._get_tenant()
+        priority = min((each.priority for each in self.eligible), default=None)
+        waiting = [each for each in self.eligible if each.priority == priority]
+        states = [queue.tenants[each.tenant] for each in waiting]
+        neediest = min(states, key=lambda each: (each.running + 1) / each.weight, default=None)
+        for each in sorted(waiting, key=lambda each: each.virtual_finish_time):
+            if neediest and not is_passed_over(queue.tenants[each.tenant], neediest):
+                tenant = each.tenant
+                break
+        running = sum(job.tenant == tenant for job in queue.running_jobs)
+        demand = get_demand(self.store, queue.name, tenant, running, self.snapshot.now)
+        return min(len(queue.running_jobs), demand)
 
     def _get_rivals(self, worker: Worker) -> list[Queue]:
         """Return the queues from which a worker could fetch a job now."""
@@ -403,18 +419,16 @@ class _Explainer:
         return _format_names(descriptions, len(jobs))
 
 
-def _is_preferred(worker: Worker, queue: Queue, other: Queue) -> bool:
+def _is_preferred(worker: Worker, queue: Queue, other: Queue, count: int) -> bool:
     """Return whether a worker's strategy tries *queue* before *other*, whichever queue its previous job came from.
 
-    A custom strategy runs only in the worker, so nothing is known about its order.
+    *count* says how busy *other* is. A custom strategy runs only in the worker, so nothing is known about its order.
     """
     if worker.strategy not in STRATEGIES or queue.name == other.name:
         return False
     pair = sorted((queue, other), key=lambda each: worker.queues.index(each.name))
     lengths = {each.name: each.counts.backlog for each in pair}
-    running = {each.name: len(each.running_jobs) for each in pair}
-    if len(own := running.keys() & {job.queue for job in worker.running_jobs}) == 1:
-        running = dict.fromkeys(own, 1)  # A queue of which the worker runs nothing goes first.
+    running = {queue.name: len(queue.running_jobs), other.name: count}
     return all(
         order_queues(worker.strategy, lengths, name, running)[0] == queue.name for name in lengths
     )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from celery_strategies.settings.models import MAX_PRIORITY_LEVELS, MIN_HEARTBEAT_INTERVAL
 from celery_strategies.settings.models import ROUNDING_TOLERANCE as ROUNDING_TOLERANCE
+from celery_strategies.strategies import DEFAULT_RUN_TIME_MS as DEFAULT_RUN_TIME_MS
 
 # Identifiers
 
@@ -99,12 +100,14 @@ LOAD_TOLERANCE = 1 - 1e-9
 LOAD_SKEW = 2**-36
 #: A job's run time moves its tenant's mean by one part in this many of their difference.
 RUN_TIME_SMOOTHING = 8
+#: Two fields of a queue's hash ``run_times``: its last start, and its borrowed slots. See ``_least_busy.lua``.
+STARTED_AT_FIELD, BORROWED_FIELD = f"{ID_SEPARATOR}started_at", f"{ID_SEPARATOR}borrowed"
+#: A job yields for a busier queue only if that has started nothing for this long. It would else do so all the time.
+STALL_MS = 1000
 
 # Workers
 
 MIN_HEARTBEAT_INTERVAL_MS = round(1000 * MIN_HEARTBEAT_INTERVAL)
-#: Under ``least_busy``, this many slots of a worker first serve the queues of which none of them has a job.
-SPREAD_SLOTS = 20
 #: How long an owner without a running job keeps the lock of a queue if it does not renew it.
 LOCK_TTL_MS = 2000
 

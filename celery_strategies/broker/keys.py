@@ -194,6 +194,10 @@ class Keys:
         """Return the key of the sorted set of the jobs that wait for their ETA."""
         return self._build("scheduled", queue)
 
+    def run_times(self, queue: str) -> str:
+        """Return the key of the hash with the mean run times of a queue and its tenants."""
+        return self._build("run_times", queue)
+
     def timers(self, queue: str) -> str:
         """Return the key of the sorted set of the limits whose rate or pause holds back a queue's jobs."""
         return self._build("timers", queue)

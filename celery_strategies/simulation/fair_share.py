@@ -5,6 +5,7 @@ It serves ``explain`` and ``simulate``, and ``tests/admin/test_replay.py`` compa
 
 from __future__ import annotations
 
+import bisect
 import heapq
 import math
 from collections import deque
@@ -88,10 +89,12 @@ class FairQueue(Generic[Job]):
     def __init__(self, *, by_time: bool = False) -> None:
         self._by_time = by_time
         self._tenants: dict[str, _TenantState[Job]] = {}
-        #: The tenants that have waiting jobs: a heap of those that have no running job, and the others by name.
+        #: The tenants that have waiting jobs: those that have no running job in order, and the others by name.
         self._idle: list[tuple[int, str]] = []
         self._busy: dict[str, _TenantState[Job]] = {}
-        self._virtual_time = self._running = 0
+        self._virtual_time = self.running = 0
+        #: The last finish time of each class of equal, quiet tenants.
+        self._arrivals: dict[tuple[float, int | None], int] = {}
         #: In seconds, by tenant. None stands for all tenants.
         self._mean_run_times: dict[str | None, float] = {}
         self._mean_stride = 0.0
@@ -110,26 +113,34 @@ class FairQueue(Generic[Job]):
         if len(tenant.jobs) == 1:
             tie_breaker = min(len(self._idle) + len(self._busy), TIE_RANGE - 1)
             latest = self._virtual_time - TIE_RANGE
-            start = max(0, latest - self._get_span(CREDIT_JOBS), min(latest, tenant.last_turn))
+            earliest = max(0, latest - self._get_span(CREDIT_JOBS))
+            start = max(earliest, min(latest, tenant.last_turn))
             stride = self._get_stride(tenant)
             if not tenant.running and (mean := self._mean_run_times.get(None)):
                 stride = min(stride, self._get_stride(tenant, MAX_FIRST_ESTIMATE * mean))
             tenant.finish_time = start + stride + tie_breaker
+            if not tenant.running and start == earliest:
+                self._keep_arrival_order(tenant)
             self._place(tenant)
+
+    def peek(self) -> tuple[str, int, float | None]:
+        """Return the next tenant, its running jobs, and its mean run time or else the queue's. A job must wait."""
+        tenant, means = self._select(), self._mean_run_times
+        return tenant.name, tenant.running, means.get(tenant.name) or means.get(None)
 
     def start(self) -> tuple[Job, Start]:
         """Remove the next job, and count it as running. The queue must not be empty."""
         tenant = self._select()
         if not self._busy.pop(tenant.name, None):
-            heapq.heappop(self._idle)
+            self._idle.remove((tenant.finish_time, tenant.name))
         stride, remainder = self._get_stride(tenant), tenant.finish_time % TIE_RANGE
         self._virtual_time = max(self._virtual_time, tenant.finish_time - remainder)
-        earliest = self._virtual_time - CATCH_UP_TURNS * self._running * stride + remainder
+        earliest = self._virtual_time - CATCH_UP_TURNS * self.running * stride + remainder
         tenant.finish_time = (
             max(tenant.finish_time, earliest - self._get_span(CREDIT_JOBS)) + stride
         )
         tenant.last_turn = tenant.finish_time - stride - remainder
-        tenant.running, self._running = tenant.running + 1, self._running + 1
+        tenant.running, self.running = tenant.running + 1, self.running + 1
         job = tenant.jobs.popleft()
         if not tenant.jobs:
             self._virtual_time += self._get_span(1 / VISITS_PER_TURN)
@@ -139,17 +150,25 @@ class FairQueue(Generic[Job]):
     def finish(self, start: Start, run_time: float) -> None:
         """End a job that has run for *run_time* seconds."""
         tenant, run_time = self._tenants[start.tenant], max(0.001, run_time)
-        tenant.running, self._running = tenant.running - 1, self._running - 1
+        tenant.running, self.running = tenant.running - 1, self.running - 1
         if self._by_time:
             tenant.weight = tenant.weight if tenant.jobs else start.weight
             stride = self._get_stride(tenant, run_time)
             tenant.finish_time += stride - start.stride
             tenant.last_turn += stride - start.stride
             self._mean_stride = _smooth(self._mean_stride, stride)
-            for name in (tenant.name, None):
-                self._mean_run_times[name] = _smooth(self._mean_run_times.get(name), run_time)
+        for name in (tenant.name, None):
+            self._mean_run_times[name] = _smooth(self._mean_run_times.get(name), run_time)
         self._busy.pop(tenant.name, None)
         self._place(tenant)
+
+    def _keep_arrival_order(self, tenant: _TenantState[Job]) -> None:
+        """Move a quiet tenant behind any equal one that still waits."""
+        mean = self._by_time and self._mean_run_times.get(tenant.name)
+        key = tenant.weight, math.frexp(1000 * mean)[1] if mean else None
+        if ahead := bisect.bisect(self._idle, (self._arrivals.get(key, 0) + 1,)):
+            tenant.finish_time = max(tenant.finish_time, self._idle[ahead - 1][0] + 1)
+        self._arrivals[key] = tenant.finish_time
 
     def _get_span(self, jobs: float) -> int:
         """Return the virtual time of some average jobs when sharing by time, else 0."""
@@ -160,7 +179,7 @@ class FairQueue(Generic[Job]):
         if tenant.jobs and tenant.running:
             self._busy[tenant.name] = tenant
         elif tenant.jobs:
-            heapq.heappush(self._idle, (tenant.finish_time, tenant.name))
+            bisect.insort(self._idle, (tenant.finish_time, tenant.name))
 
     def _select(self) -> _TenantState[Job]:
         """Return the tenant with the lowest finish time among those that are not passed over."""
@@ -172,7 +191,7 @@ class FairQueue(Generic[Job]):
         candidates += [by_load[load] for load in heapq.nsmallest(MAX_CANDIDATES, by_load)]
         tenant = _select_among(candidates)
         if tenant.running and len(self._idle) > 1:
-            later = heapq.nsmallest(MAX_IDLE_CANDIDATES, self._idle)[1:]
+            later = self._idle[1:MAX_IDLE_CANDIDATES]
             tenant = _select_among(candidates + [self._tenants[name] for _, name in later])
         return tenant
 

@@ -7,7 +7,7 @@ import gzip
 import heapq
 import math
 import zlib
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
@@ -15,8 +15,7 @@ from typing import Literal, NamedTuple, TypeAlias
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.errors import StrategiesError
 from celery_strategies.settings import Settings
-from celery_strategies.simulation.fair_share import FairQueue, Start
-from celery_strategies.strategies import order_queues
+from celery_strategies.simulation.worker import Fetched, SimulatedWorker
 from celery_strategies.utils import format_count, format_tenant
 
 #: The queueing discipline: FIFO queues in turn, as on stock Celery, or a value of ``strategies_fair_share_by``.
@@ -125,29 +124,25 @@ def replay_log(
         The seconds for which each job has waited.
     """
     strategy = "round_robin" if discipline == "fifo" else settings.strategy
-    lengths = dict.fromkeys(settings.sort_by_rank(job.queue for job in jobs), 0)
-    queues = {name: FairQueue[int](by_time=discipline == "time") for name in lengths}
-    running: list[tuple[float, int, Start]] = []
-    waits, submitted, busy, name = [0.0] * len(jobs), 0, Counter[str](), None
-    fetched, capacity = deque[tuple[int, Start]](), slots * (1 + prefetch * (discipline == "fifo"))
+    queues = settings.sort_by_rank(job.queue for job in jobs)
+    worker = SimulatedWorker[int](queues, strategy, by_time=discipline == "time")
+    running: list[tuple[float, int, Fetched]] = []
+    waits, submitted = [0.0] * len(jobs), 0
+    held, capacity = deque[tuple[int, Fetched]](), slots * (1 + prefetch * (discipline == "fifo"))
     while submitted < len(jobs) or running:
-        now = jobs[submitted].submitted_at if submitted < len(jobs) else math.inf
+        now, ended = jobs[submitted].submitted_at if submitted < len(jobs) else math.inf, None
         if running and running[0][0] < now:
-            now, number, start = heapq.heappop(running)
-            queues[jobs[number].queue].finish(start, jobs[number].run_time)
-            busy[jobs[number].queue] -= 1
+            now, number, ended = heapq.heappop(running)
+            worker.finish(ended, jobs[number].run_time)
         while submitted < len(jobs) and (job := jobs[submitted]).submitted_at == now:
-            queues[job.queue].add(submitted, "" if discipline == "fifo" else job.tenant, job.weight)
-            lengths[job.queue] += 1
+            worker.add(submitted, job.queue, "" if discipline == "fifo" else job.tenant, job.weight)
             submitted += 1
-        while len(running) + len(fetched) < capacity and any(lengths.values()):
-            name = next(filter(lengths.get, order_queues(strategy, lengths, name, busy)))
-            fetched.append(queues[name].start())
-            lengths[name], busy[name] = lengths[name] - 1, busy[name] + 1
-        while fetched and len(running) < slots:
-            number, start = fetched.popleft()
+        while len(running) + len(held) < capacity and worker:
+            held.append(worker.fetch(now, ended))
+        while held and len(running) < slots:
+            number, fetched = held.popleft()
             waits[number] = now - jobs[number].submitted_at
-            heapq.heappush(running, (now + jobs[number].run_time, number, start))
+            heapq.heappush(running, (now + jobs[number].run_time, number, fetched))
     return waits
 
 

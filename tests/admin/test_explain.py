@@ -174,6 +174,23 @@ def test_the_tenants_that_hold_the_slots_are_named(reasons, publish, store, fake
     assert found["limits"].startswith(f"jobs is at its concurrency limit of 4 {holders}: work ")
 
 
+@pytest.mark.parametrize(("tenant", "waits_later"), [("quiet", False), ("hog", True)])
+def test_a_less_busy_queue_goes_first_only_until_the_other_may_borrow_a_slot(
+    reasons, publish, store, fake_worker, clock, tenant, waits_later
+):
+    for queue in "jobs", "bulk":
+        store.set_queue_options(queue, QueueOptions(tenant_header="fair_key"))
+    web1 = fake_worker("web1", "jobs bulk", strategy="least_busy", slots=3)
+    for slot in range(2):
+        publish("long", "hog")
+        assert web1.fetch(slot)
+    publish("flood", "zed", queue="bulk")
+    job = publish("short", tenant)
+    assert reasons(job)["strategy"] == "web1 (least_busy) fetches from bulk (1 job) first"
+    clock.advance(1.1)
+    assert ("strategy" in reasons(job)) == waits_later
+
+
 def test_the_jobs_that_fill_a_limit_are_reported(reasons, publish, store, fake_worker):
     store.set_queue_options(
         "jobs", QueueOptions(tenant_header="fair_key", tenant_limits={"acme": LimitRule(1)})

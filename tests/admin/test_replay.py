@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import random
 import re
+from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from celery_strategies.errors import StrategiesError
 from celery_strategies.simulation.fair_share import FairQueue
 from celery_strategies.simulation.replay import LoggedJob, read_log, replay_log
+from celery_strategies.simulation.worker import SimulatedWorker
 from tests.broker.fleet import FAIR, Fleet
 
 HEADER = "submit_s,tenant,run_s\n"
@@ -43,6 +45,39 @@ def test_the_simulator_starts_the_same_jobs_as_redis(redis, clock, by_time, tena
         if name:
             running[slot] = start, now
         clock.advance(1)
+    fleet.close()
+
+
+@pytest.mark.parametrize("by_time", [False, True], ids=["by jobs", "by time"])
+@pytest.mark.parametrize("slot_count", [2, 5, 12])
+def test_the_simulator_chooses_the_same_queues_as_redis(redis, clock, by_time, slot_count):
+    rng, fleet, queues = random.Random(slot_count), Fleet(redis), ("a", "b", "c")
+    worker = SimulatedWorker[str](queues, "least_busy", by_time=by_time)
+    for queue in queues:
+        fleet.store.set_queue_options(queue, replace(FAIR, share_by_time=by_time))
+    slots = [fleet.slot("a b c", "least_busy") for _ in range(slot_count)]
+    published, running, borrowed = Counter[str](), {}, 0
+    for now in range(300):
+        for _ in range(rng.randint(0, 2)):
+            tenant, queue = (
+                rng.choice(["-", "-", *(f"t{n}-" for n in range(9))]),
+                rng.choice(queues),
+            )
+            fleet.publish(f"{tenant}*1", queue)
+            fleet.classify(queue)
+            published[tenant] += 1
+            worker.add(f"{tenant}{published[tenant]}", queue, tenant.strip("-") and tenant)
+        slot, ended = rng.choices(slots, [n * n + 1 for n in range(slot_count)])[0], None
+        if slot in running:
+            ended, started_at = running.pop(slot)
+            worker.finish(ended, now - started_at)
+        name, fetched = worker.fetch(now, ended) if worker else (None, None)
+        assert slot.fetch() == name
+        if fetched:
+            running[slot], borrowed = (fetched, now), borrowed + fetched.is_borrowed
+        clock.advance(1)
+        clock.align()
+    assert borrowed
     fleet.close()
 
 

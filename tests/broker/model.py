@@ -10,6 +10,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Literal, NamedTuple
@@ -470,18 +471,20 @@ class Model:
         return sum(limit[:2] == ("tenant", queue) for limit in held)
 
     def order_queues(
-        self, strategy: Strategy, served: list[str], own: set[str], *, priority_across_queues: bool
+        self,
+        strategy: Strategy,
+        served: list[str],
+        busy: Callable[[str], float],
+        *,
+        priority_across_queues: bool,
     ) -> list[str]:
-        """Return the queues in the order of a strategy. The worker's latest job came from the last of *served*.
-
-        It is running jobs of the queues *own*.
-        """
+        """Return the queues in the order of a strategy. The worker's latest job came from the last of *served*."""
         queues = list(self.options)
         turns = [queue for queue in queues if queue not in served] + served
         if strategy == "round_robin" and priority_across_queues:
             return turns
         if strategy == "least_busy":
-            return sorted(turns, key=lambda queue: (queue in own, self.count_queue(queue)))
+            return sorted(turns, key=busy)
         if strategy in ("max_len", "min_len"):
             sign = -1 if strategy == "max_len" else 1
             return sorted(queues, key=lambda queue: sign * len(self.select(State.QUEUED, queue)))

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from operator import le, lt
 from typing import TYPE_CHECKING, NamedTuple
 
+from celery_strategies.broker.constants import STALL_MS
 from celery_strategies.broker.models import LimitId
 from tests.broker.model import Job
 
@@ -93,9 +94,10 @@ class PreemptionModel:
             is_compared = worker.priority_across_queues or queue == job.queue
             lead = job.priority - waiting[0].priority if is_compared else 0
             outranks = worker.strategy == "priority" and queue in queues[: queues.index(job.queue)]
-            if worker.strategy == "least_busy":
-                outranks = self._model.count_queue(queue) < self._model.count_queue(job.queue)
-            may = must = lead > 0 or (lead == 0 and outranks)
+            answers = (
+                self._compare_queues(queue, job) if worker.strategy == "least_busy" else [outranks]
+            )
+            may, must = (lead > 0 or (lead == 0 and each(answers)) for each in (any, all))
             if lead == 0 and queue == job.queue and self._model.options[queue].tenant_header:
                 may, must = self._compare_tenants(job, waiting)
             is_optional = worker.strategy == "least_busy" and not is_compared
@@ -108,6 +110,13 @@ class PreemptionModel:
             possible |= {queue} if may else set()
             certain |= {queue} if must else set()
         return possible, set() if may_refuse else certain
+
+    def _compare_queues(self, queue: str, job: Job) -> list[bool]:
+        """Return whether a queue is less busy than that of a running job, for each demand that it may have."""
+        count, own = self._model.count_queue(queue), self._model.count_queue(job.queue)
+        is_stalled = abs(self._model.now - self._simulation.started_at[queue]) >= STALL_MS
+        demands = self._simulation.get_demands(queue) if is_stalled and queue != job.queue else []
+        return [min(count, demand) < own for demand in demands or [count]]
 
     def _compare_holdings(
         self, job: Job, waiting: list[Job], allows: Callable[[float, float], bool]

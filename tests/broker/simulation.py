@@ -13,7 +13,13 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from celery_strategies.broker.constants import KEEP_PLACE_MS, SEQUENCE_HEADER, UNIQUE_FIELD
+from celery_strategies.broker.constants import (
+    BORROWED_FIELD,
+    ID_SEPARATOR,
+    KEEP_PLACE_MS,
+    SEQUENCE_HEADER,
+    UNIQUE_FIELD,
+)
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     DeliveryTag,
@@ -131,6 +137,8 @@ class Simulation:
         self.seen_weights = defaultdict[tuple[str, str | None], set[float]](set)
         #: The queues that have ignored the weights in messages at some time.
         self._unweighted: set[str] = set()
+        #: By queue: when a worker with least_busy has last fetched a job.
+        self.started_at = dict.fromkeys(options, 0)
         self._has_throttled = False
         #: Whether callers die before they have emptied the outbox.
         self.caller_dies = False
@@ -246,7 +254,7 @@ class Simulation:
         queues = model.order_queues(
             worker.strategy,
             worker.served,
-            {each.job.queue for each in worker.deliveries.values()},
+            partial(self._count_busy, worker, job, previous and previous.job),
             priority_across_queues=worker.priority_across_queues,
         )
         candidates = model.get_candidates(
@@ -271,12 +279,43 @@ class Simulation:
         model.reserve(job, worker.id, reservation.fencing_token)
         if worker.strategy == "least_busy":
             job.acquired.add(LimitId.for_tenant(job.queue, job.tenant or ""))
+            self.started_at[job.queue] = model.now
         job.tag = reservation.tag.encode()
         worker.deliveries[slot] = Delivery(job, reservation)
         worker.served = [*(queue for queue in worker.served if queue != job.queue), job.queue]
         worker.last_job_at = model.now
         self._passed_on |= {job.queue, woken_for}
         return job
+
+    def get_demands(self, queue: str) -> list[int]:
+        """Return the values that a queue's demand may have, since the model does not know whose turn it is."""
+        model, key = self.model, self.store.keys.run_times(queue)
+        pause_ms, demands = max(1, abs(model.now - self.started_at[queue])), []
+        for job in model.select(State.QUEUED, queue):
+            for tenant in {job.tenant, None if job.is_migrated else job.tenant}:
+                fields = tenant or "", ID_SEPARATOR, BORROWED_FIELD
+                mean, queue_mean, borrowed = self.store.connection.execute("HMGET", key, *fields)
+                pace = int(float(mean or queue_mean or 1000) / pause_ms)
+                counts = [model.count_running(queue, tenant)] if tenant else [0, int(borrowed or 0)]
+                demands += [count + pace for count in counts]
+        return demands
+
+    def _count_busy(
+        self, worker: Worker, fetched: Job | None, acked: Job | None, queue: str
+    ) -> int:
+        """Return how busy a queue is for least_busy: at least if the job was *fetched* from it, and else at most."""
+        count, demands = self.model.count_queue(queue), self.get_demands(queue)
+        later = worker.served[worker.served.index(queue) + 1 :] if queue in worker.served else None
+        if fetched and fetched.queue == queue:
+            may_apply = later != [] or (acked and acked.queue == queue)
+            return min([count, *demands]) if may_apply else count
+        later = worker.served if later is None else later
+        is_passed_over = any(self.model.count_queue(each) < count for each in later)
+        return (
+            min(count, max(demands))
+            if demands and is_passed_over and not worker.is_standby
+            else count
+        )
 
     def _check_message(self, job: Job, reservation: Reservation) -> None:
         """Check that a fetched job has its id, and that it is revoked exactly if it should be."""

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from celery_strategies.broker.models import Competition, QueueOptions, WorkerInfo
+from celery_strategies.broker.models import INDEFINITELY, Competition, QueueOptions, WorkerInfo
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, Slot
+from tests.support.clock import Clock
 
 QUEUES = "mail exports"
 with_and_without_tenants = pytest.mark.parametrize(
@@ -44,9 +48,10 @@ def test_a_shared_worker_helps_the_queue_that_has_no_workers_of_its_own(fleet, o
     slots = start_worker(fleet, 4, options)
     fleet.heartbeat("mailer")
     fleet.publish("m*9", "mail")
+    assert fetch(slots[3:]) == "m"
     fleet.publish("e*9", "exports")
-    assert fetch([fleet.slot("mail", "least_busy", "mailer") for _ in range(4)]) == "mmmm"
-    assert fetch(slots) == "emee"
+    assert fetch([fleet.slot("mail", "least_busy", "mailer") for _ in range(3)]) == "mmm"
+    assert fetch(slots[:3]) == "eee"
 
 
 def test_a_less_busy_queue_does_not_upset_the_turns_of_the_others(fleet):
@@ -127,3 +132,102 @@ def test_the_waiting_job_of_a_busy_tenant_does_not_stop_all_yields(fleet, others
     fleet.publish("b*1", "mail")
     fleet.publish("light*1", "hooks")
     assert find_yield(slots[0]) == expected
+
+
+def turn_over(slots: list[Slot], clock: Clock, seconds: float, count: int) -> str:
+    """End the jobs of some slots in turn, one every so many seconds, and return what the slots start."""
+    starts = ""
+    for number in range(count):
+        clock.advance(seconds)
+        starts += fetch([slots[number % len(slots)]])
+    return starts
+
+
+FAN_OUT = " ".join(f"bulk{number}-*1" for number in range(60))
+
+
+@pytest.mark.parametrize("by_time", [False, True], ids=["by jobs", "by time"])
+@pytest.mark.parametrize("backlog", ["bulk*60", FAN_OUT], ids=["flood", "fan-out"])
+@pytest.mark.parametrize("free", [1, 3])
+@pytest.mark.parametrize("tenant", ["quiet", "-"])
+def test_long_jobs_do_not_shut_their_queue_out(fleet, clock, by_time, backlog, free, tenant):
+    slots = start_worker(fleet, 3 + free, replace(FAIR, share_by_time=by_time))
+    fleet.publish("x*1 y*1 z*1" if tenant == "quiet" else "-*3", "mail")
+    fetch(slots[:3])
+    fleet.publish(backlog, "exports")
+    assert set(turn_over(slots[3:], clock, 0.1, 12)) == {"b"}
+    fleet.publish(f"{tenant}*1", "mail")
+    assert turn_over(slots[3:], clock, 0.1, 2) == f"{tenant[0]}b"
+
+
+def test_long_jobs_do_not_shut_out_a_queue_without_tenants(fleet, clock):
+    slots = start_worker(fleet, 4, QueueOptions())
+    fleet.publish("long*3", "mail")
+    fetch(slots[:3])
+    fleet.publish("bulk*60", "exports")
+    fleet.publish("short*9", "mail")
+    assert turn_over(slots[3:], clock, 0.3, 9) == "bbbsbsbsb"
+
+
+def test_short_jobs_keep_a_slot_that_they_have_borrowed(fleet, clock):
+    slots = start_worker(fleet, 8)
+    fleet.publish("w*1 x*1 y*1 z*1", "mail")
+    fetch(slots[:4])
+    fleet.publish("bulk*9", "exports")
+    fetch(slots[4:])
+    clock.advance(60)
+    fleet.publish("quiet*4", "mail")
+    assert turn_over(slots[7:], clock, 0.1, 5) == "qqqqb"
+
+
+@pytest.mark.parametrize(("own", "expected"), [(2, "a"), (3, "b")])
+def test_a_tenants_own_jobs_count_against_it(fleet, clock, own, expected):
+    slots = start_worker(fleet, 9)
+    fleet.publish(f"a*{own} x*{6 - own}", "mail")
+    fetch(slots[:6])
+    fleet.publish("bulk*9", "exports")
+    fetch(slots[6:])
+    fleet.publish("a*1", "mail")
+    assert turn_over(slots[8:], clock, 60, 1) == expected
+
+
+def test_a_fan_out_of_jobs_that_are_known_to_be_long_leaves_short_jobs_their_slot(fleet, clock):
+    slots = start_worker(fleet, 4)
+    fleet.publish(FAN_OUT, "exports")
+    fetch(slots)
+    assert turn_over(slots[:1], clock, 60, 1) == "b"
+    fleet.publish("a*20", "mail")
+    assert turn_over(slots[1:2], clock, 1, 21) == "a" * 20 + "b"
+
+
+@with_and_without_tenants
+def test_a_flood_of_long_jobs_without_a_tenant_does_not_borrow_every_slot(fleet, clock, options):
+    slots = start_worker(fleet, 4, options)
+    fleet.publish("-*9", "exports")
+    fleet.publish("a*40", "mail")
+    assert fetch(slots) == "a-a-"
+    assert turn_over(slots[:1], clock, 2, 2) == "a-"
+    assert turn_over(slots[2:3], clock, 2, 20) == "a" * 20
+
+
+def test_a_tenant_that_waits_for_its_limit_borrows_no_slot_for_another(fleet, clock):
+    slots = start_worker(fleet, 4)
+    fleet.publish("hog*9", "exports")
+    fetch(slots[:3])
+    fleet.publish("a*9", "mail")
+    fleet.store.pause(Target(tenant="paused").pause_id, INDEFINITELY)
+    fleet.publish("paused*1", "exports")
+    assert turn_over(slots[3:], clock, 2, 5) == "aaaaa"
+
+
+def test_a_job_yields_for_a_busier_queue_that_has_stalled(fleet, clock):
+    slots = start_worker(fleet, 5)
+    fleet.publish("x*1 y*1 z*1", "mail")
+    fetch(slots[:3])
+    fleet.publish("hog*9", "exports")
+    fetch(slots[3:])
+    fleet.publish("quiet*1", "mail")
+    clock.advance(0.9)
+    assert find_yield(slots[4]) is None
+    clock.advance(0.2)
+    assert find_yield(slots[4]) == "mail"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from random import Random
 
 import pytest
 
@@ -82,3 +83,31 @@ def test_one_long_job_in_the_past_costs_a_tenant_only_a_few_turns(fleet, run, cl
     run(100)
     fleet.publish("quiet*1")
     assert "q" in run(11)
+
+
+@pytest.mark.parametrize(
+    ("by_time", "weight", "is_known"),
+    [(False, 1, False), (True, 1, False), (True, 3, False), (True, 0.01, False), (True, 1, True)],
+)
+def test_equal_tenants_start_in_order_of_arrival(fleet, clock, by_time, weight, is_known):
+    fleet.store.set_queue_options("jobs", replace(FAIR, share_by_time=by_time))
+    rng, slot, published, starts = Random(1), fleet.slot(), list[str](), []
+    names = [f"user{number}-" for number in rng.sample(range(150), 150)]
+    for jobs, seconds in (" ".join(f"{name}*1" for name in names if is_known), 0.1), ("old*60", 1):
+        fleet.publish(jobs)
+        while slot.fetch():
+            clock.advance(seconds)
+    while len(starts) < len(names):
+        for name in names[len(published) : len(starts) + rng.randint(10, 20)]:
+            fleet.publish(f"{name}*1:{weight}")
+            published.append(name)
+        starts.append(slot.fetch()[:-1])
+        clock.advance(rng.lognormvariate(-3, 1.8))
+    assert starts == published
+
+
+def test_quiet_tenants_keep_their_head_start_while_they_wait_for_each_other(fleet, run):
+    fleet.publish("busy*60")
+    run(40)
+    fleet.publish(" ".join(f"quiet{number}-*1" for number in range(30)))
+    assert run(31) == "q" * 30 + "b"

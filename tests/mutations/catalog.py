@@ -33,6 +33,14 @@ MUTATIONS = {
         "previous and previous.tag ~= acked_tag",
         "previous and acked_tag == ''",
     ),
+    "long-jobs-shut-their-queue-out": Mutation(
+        "broker/lua/core/fetch.lua", "math.min(count, demand), demand < count", "count, false"
+    ),
+    "demand-ignores-own-jobs": Mutation(
+        "broker/lua/fair_share/_least_busy.lua",
+        "return own + math.floor(",
+        "return 0 * math.floor(",
+    ),
     "recovery-drops-unstarted-job": Mutation(
         "broker/lua/core/unregister.lua",
         "stage ~= models.JobStage.FINISHED and",

@@ -28,6 +28,7 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.models.records import format_time_bound, parse_member
 from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.store import Store
+from celery_strategies.strategies import compute_demand
 from celery_strategies.utils import batched, is_number
 
 #: Which list holds a queued job: Kombu's, or one of the two parts of a subqueue.
@@ -303,6 +304,15 @@ def get_weights(store: Store, queue: str, subqueues: Iterable[JobList]) -> dict[
     tenants = {f"weight:{each.priority}:{each.tenant or ''}": each.tenant for each in subqueues}
     state = _read_state(store, queue, sorted(tenants, reverse=True))
     return {tenants[field]: float(weight) for field, weight in state.items()}
+
+
+def get_demand(store: Store, queue: str, tenant: str | None, running: int, now: float) -> int:
+    """Return a queue's demand under ``least_busy``, given its next tenant and that tenant's running jobs."""
+    fields = constants.ID_SEPARATOR, constants.STARTED_AT_FIELD, constants.BORROWED_FIELD
+    stored = store.connection.execute("HMGET", store.keys.run_times(queue), tenant or "", *fields)
+    own_mean, queue_mean, started_at, borrowed = (float(value or 0) for value in stored)
+    run_time, pause = (own_mean or queue_mean) / 1000, abs(now - started_at / 1000)
+    return compute_demand(running if tenant else int(borrowed), run_time, pause)
 
 
 def get_stopped(store: Store, queue: str) -> dict[tuple[str | None, int], bool]:

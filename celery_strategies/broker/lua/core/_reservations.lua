@@ -9,6 +9,7 @@
 --   costs          for limits with a cost: the units that the start has used up
 --   unique         the job's claim to a unique key
 --   share_by_time  true if the tenant is charged for the job's run time
+--   is_timed, is_borrowed   see _least_busy.lua
 --   fencing_token  set if the queue has a single active consumer
 --   due            true if the job was among the due jobs of its subqueue
 --   out_of_turn    true if the job started out of turn; see fair_share.take_turn()
@@ -52,26 +53,6 @@ end
 -- Return all reservations of a worker, in no particular order.
 function reservations.list(worker_id)
   return reservations.decode_all(worker_id, call('HGETALL', keys.worker(worker_id)))
-end
-
--- Return the fields of a worker's hash for its first slots. Redis takes strings faster than numbers.
-local function list_first_slots()
-  local slots = {}
-  for index = 1, constants.SPREAD_SLOTS do
-    slots[index] = '' .. index - 1
-  end
-  return slots
-end
-
-local FIRST_SLOTS = list_first_slots()
-
--- Return the reservations of a worker's first slots, except one, as a single text. Decoding them would take too long.
-function reservations.read_first(worker_id, except)
-  local texts = call('HMGET', keys.worker(worker_id), unpack(FIRST_SLOTS))
-  for index, slot in ipairs(FIRST_SLOTS) do
-    texts[index] = slot ~= except and texts[index] or ''
-  end
-  return table.concat(texts)
 end
 
 -- Return the reservations among some fields of a worker's hash, which alternate with their values.

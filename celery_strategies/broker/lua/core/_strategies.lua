@@ -5,7 +5,7 @@
 --   previous    the position of the queue of the worker's previous job, or 0
 --   get_length  a function that returns the length of the queue at a position, or nil if it is certainly empty
 --   turns       the positions in the order of _turns.lua, for the strategies that have them
---   get_running a function that returns how many jobs of the queue at a position are running, or nil as above
+--   count_busy  a function of `turns` that returns by position how busy each queue is, or nil as above
 local strategies = {}
 
 -- Return all positions, beginning after `offset`. For example, rotate(3, 1) is {2, 3, 1}.
@@ -43,9 +43,10 @@ function strategies.round_robin(count, previous, _, turns)
 end
 
 -- Try the queue with the fewest running jobs first. Equals take turns.
-function strategies.least_busy(count, _, _, turns, get_running)
+function strategies.least_busy(count, _, _, turns, count_busy)
+  local counts = count_busy(turns)
   local order = sort_by(count, function(turn)
-    return get_running(turns[turn])
+    return counts[turns[turn]]
   end, 1)
   for i, turn in ipairs(order) do
     order[i] = turns[turn]

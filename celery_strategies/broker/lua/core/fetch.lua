@@ -195,22 +195,26 @@ local function get_length(position)
   return (length > 0 or encoded_options[position]) and length or nil -- A damaged counter must not hide a queue's jobs.
 end
 
-local own_jobs
+local is_discounted = {}
 
--- Return how busy the queue at a position is, or nil if it has no job to start. That is the number of its running jobs
--- on all workers. But a queue of which this worker runs nothing goes first, since its other workers may be stuck in
--- long jobs. Only the worker's first slots see to that, so that a fetch need not read thousands.
-local function get_running(position)
-  if is_known_empty(position) then
-    return nil
+-- Return by position how busy each queue is (see _least_busy.lua), or nil if it is known to be empty. The demand takes
+-- long to compute. So it counts only if a less busy queue has had a turn since, or the slot was borrowed for the queue.
+local function count_busy(turns)
+  local counts, lowest = {}, math.huge
+  for turn = #turns, 1, -1 do
+    local position, queue = turns[turn], queue_names[turns[turn]]
+    if not is_known_empty(position) then
+      local count = #turns > 1 and require('running').count_queue(queue) or 0
+      local was_borrowed = previous and previous.is_borrowed and previous.queue == queue
+      if (count > lowest or count > 0 and was_borrowed) and not (standby and standby.queues[queue]) then
+        local slot_only = { tag = reservations.build_tag(worker_id, slot) }
+        local demand = require('least_busy').get_demand(slot_only, queue, priorities[position])
+        count, is_discounted[position] = math.min(count, demand), demand < count
+      end
+      counts[position], lowest = count, math.min(lowest, count)
+    end
   end
-  local queue = queue_names[position]
-  local count = #queue_names > 1 and require('running').count_queue(queue) or 0
-  if count == 0 or tonumber(slot) >= constants.SPREAD_SLOTS then
-    return count
-  end
-  own_jobs = own_jobs or reservations.read_first(worker_id, slot)
-  return own_jobs:find('"queue":' .. cjson.encode(queue), 1, true) and count + 2 ^ 32 or count
+  return counts
 end
 
 -- Count a job toward its queue's running jobs, unless fair share has done so.
@@ -232,7 +236,7 @@ end
 local function reserve_next()
   local pop = across_queues == '1' and pop_by_priority or pop_by_queue
   local turns = takes_turns and require('turns').get_order(last_turn, #queue_names)
-  local order = order_queues(#queue_names, tonumber(last_turn) or 0, get_length, turns, get_running)
+  local order = order_queues(#queue_names, tonumber(last_turn) or 0, get_length, turns, count_busy)
   for position, queue in ipairs(yielded_for ~= '' and queue_names or {}) do
     -- If another queue took the slot, one job after the other would yield for the same waiting job.
     order = queue == yielded_for and { position, unpack(order) } or order
@@ -254,6 +258,9 @@ local function reserve_next()
   end
   if strategy == 'least_busy' then
     count_as_running(reservation, encoded_options[position])
+    if #queue_names > 1 then
+      require('least_busy').record_start(reservation, is_discounted[position] or job.queue == yielded_for)
+    end
   end
   local turn = turns and require('turns').encode(turns, position) or ('%d'):format(position)
   call('HSET', worker_key, slot, cjson.encode(reservation), job.tag, '', call_field, call_number, turn_field, turn)

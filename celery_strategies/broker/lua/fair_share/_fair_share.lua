@@ -92,7 +92,7 @@ local function get_state(queue, priority, tenant, known_header)
   }
 end
 
--- Return what the hash `run_times` says about a tenant of a queue that shares by time. Any field may be nil.
+-- Return what the hash `run_times` says about a tenant. Any field may be nil.
 --   tenant_mean, queue_mean  moving averages of the run time (ms)
 --   mean_stride              that of the strides of all tenants
 --   last_turn, field         the finish time of the tenant's last job, and the field that holds it
@@ -112,7 +112,7 @@ local function get_usage(state)
 end
 
 -- Store fields and values in `run_times`. If the hash is full, random tenants are forgotten and so count as quiet.
-local function save_usage(queue, ...)
+function fair_share.save_usage(queue, ...)
   local key = keys.run_times(queue)
   local added = call('HSET', key, ...)
   if added > 0 then
@@ -132,7 +132,8 @@ end
 local function compute_stride(state, run_time_ms)
   local size = 1
   if state.share_by_time then
-    size = (run_time_ms or get_usage(state).tenant_mean or get_usage(state).queue_mean or 1000) / 1000
+    size = (run_time_ms or get_usage(state).tenant_mean or get_usage(state).queue_mean or constants.DEFAULT_RUN_TIME_MS)
+      / 1000
   end
   return TIE_RANGE * math.max(1, math.floor(constants.TURN_UNITS * size / state.weight + 0.5))
 end
@@ -366,16 +367,39 @@ function fair_share.get_score(queue, priority, subqueue)
   return call('ZSCORE', keys.subqueues(queue, priority), subqueue)
 end
 
--- Return the finish time with which a tenant becomes eligible, given the `count` of its running jobs. See activate().
+-- Return the finish time with which a tenant becomes eligible, given the `count` of its running jobs, and whether the
+-- tenant is quiet: it runs nothing, and has all of its credit. See activate().
 local function get_first_finish_time(state, count)
   local tie_breaker = math.min(call('ZCARD', keys.subqueues(state.queue, state.priority)), TIE_RANGE - 1)
   local latest, last_turn = state.virtual_time - TIE_RANGE, state.share_by_time and get_usage(state).last_turn or 0
-  local start = math.max(0, latest - get_span(state, constants.CREDIT_JOBS), math.min(latest, last_turn))
+  local earliest = math.max(0, latest - get_span(state, constants.CREDIT_JOBS))
+  local start = math.max(earliest, math.min(latest, last_turn))
   -- The mean of a tenant without a running job may be that of one long job, days ago.
   local usage = state.share_by_time and count == 0 and get_usage(state) or {}
   local run_time_ms = usage.queue_mean
     and math.min(usage.tenant_mean or usage.queue_mean, constants.MAX_FIRST_ESTIMATE * usage.queue_mean)
-  return start + compute_stride(state, run_time_ms) + tie_breaker
+  return start + compute_stride(state, run_time_ms) + tie_breaker, count == 0 and start == earliest
+end
+
+-- Return a quiet tenant's finish time, moved behind any equal tenant that still waits. The credit follows the queue's
+-- mean, so a later one could have more. Tenants are equal if their weights are, and their means lie between the same
+-- powers of two. The hash `run_times` has the last finish time that each such class was given.
+local function keep_arrival_order(state, finish_time)
+  local mean = state.share_by_time and get_usage(state).tenant_mean
+  local field = ids.ALL_TENANTS
+    .. state.priority
+    .. ' '
+    .. state.weight
+    .. ' '
+    .. (mean and select(2, math.frexp(mean)) or '')
+  local last = tonumber(call('HGET', keys.run_times(state.queue), field)) or 0
+  if last >= finish_time then
+    local index = keys.subqueues(state.queue, state.priority)
+    local ahead = call('ZREVRANGEBYSCORE', index, last, finish_time, 'WITHSCORES', 'LIMIT', '0', '1')[2]
+    finish_time = ahead and ahead + 1 or finish_time
+  end
+  fair_share.save_usage(state.queue, field, finish_time)
+  return finish_time
 end
 
 -- Make a tenant eligible, one stride after the current virtual time, less its credit. The tenant thus waits for no
@@ -389,11 +413,13 @@ function fair_share.activate(queue, priority, tenant, resume)
     state.entry = false
   end
   local count = count_running(state)
-  local finish_time = get_first_finish_time(state, count)
+  local finish_time, is_quiet = get_first_finish_time(state, count)
   local turn = resume and call('HGET', keys.state(queue), turn_field(priority, tenant)) or ''
   local kept_time, lag = turn:match('^(%-?%d+) (%d+)$')
   if kept_time then
     finish_time = math.min(finish_time, math.max(kept_time, state.virtual_time - lag))
+  elseif is_quiet then
+    finish_time = keep_arrival_order(state, finish_time)
   end
   place(state, finish_time, count)
   fair_share.mark_activated(queue)
@@ -457,7 +483,7 @@ function fair_share.charge(turn, tag, is_last)
     finish_time = math.max(finish_time, earliest + finish_time % TIE_RANGE)
   end
   if turn.share_by_time then
-    save_usage(queue, get_usage(turn).field, finish_time - finish_time % TIE_RANGE)
+    fair_share.save_usage(queue, get_usage(turn).field, finish_time - finish_time % TIE_RANGE)
   end
   if is_last then
     unlist(turn)
@@ -502,9 +528,11 @@ local function record_run_time(state, reservation)
   local usage, run_time_ms = get_usage(state), get_run_time_ms(reservation)
   local stride = compute_stride(state, run_time_ms)
   local tenant_mean, queue_mean = smooth(usage.tenant_mean, run_time_ms), smooth(usage.queue_mean, run_time_ms)
-  local delta, mean_stride = stride - reservation.stride, smooth(usage.mean_stride, stride)
-  local means = { state.tenant, tenant_mean, ids.ALL_TENANTS, queue_mean, MEAN_STRIDE, mean_stride }
-  save_usage(state.queue, usage.field, (usage.last_turn or 0) + delta, unpack(means))
+  local delta = reservation.share_by_time and reservation.stride and stride - reservation.stride or 0
+  local means =
+    { state.tenant, tenant_mean, ids.ALL_TENANTS, queue_mean, MEAN_STRIDE, smooth(usage.mean_stride, stride) }
+  local last_turn = (usage.last_turn or 0) + delta
+  fair_share.save_usage(state.queue, usage.field, last_turn, constants.BORROWED_FIELD, '0', unpack(means))
   return delta
 end
 
@@ -516,7 +544,7 @@ function fair_share.end_job(reservation, started)
     call('HDEL', keys.state(queue), out_of_turn_field(tenant))
   end
   local state = get_state(queue, reservation.priority, tenant, reservation.weight)
-  local is_timed = started and reservation.stride and reservation.share_by_time
+  local is_timed = started and (reservation.share_by_time or reservation.is_timed)
   reposition(state, is_timed and record_run_time(state, reservation) or 0)
   reposition_elsewhere(state)
 end

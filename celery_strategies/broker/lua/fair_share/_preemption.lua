@@ -103,6 +103,15 @@ local function holds_as_much(turn, reservation, selection, equal_may_go)
   return fair_share.is_passed_over(other, own) and not (equal_may_go and fair_share.is_passed_over(own, other))
 end
 
+-- Return whether a member of the selection is less busy than a reserved job's queue, which has `count` running jobs.
+local function is_less_busy(other, reservation, count)
+  if other.queue == reservation.queue or running.count_queue(other.queue) < count then
+    return other.queue ~= reservation.queue
+  end
+  local demand, pause_ms = require('least_busy').get_demand(reservation, other.queue, other.priorities)
+  return demand < count and pause_ms >= constants.STALL_MS
+end
+
 -- Return the queues with a job that may run, and that goes before a reserved job by the strategy or by its priority.
 -- Returns nil if the slot could thus go to a tenant that holds as much.
 local function find_urgent_queues(reservation, selection, standby)
@@ -111,7 +120,7 @@ local function find_urgent_queues(reservation, selection, standby)
   for _, each in ipairs(selection) do
     local queue = each.queue
     outranks = outranks and queue ~= reservation.queue
-    local goes_first = outranks or own_count and running.count_queue(queue) < own_count
+    local goes_first = outranks or own_count and is_less_busy(each, reservation, own_count)
     local priorities = select_priorities(reservation, queue, each.priorities, goes_first, selection.across_queues)
     for _, priority in ipairs(standby[queue] and {} or priorities) do
       local turn = dequeue.peek(reservation, queue, priority)

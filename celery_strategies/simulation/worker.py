@@ -1,0 +1,72 @@
+"""The fetches of one worker without Redis: the twin of ``fetch.lua`` and ``_least_busy.lua``, which explain them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Generic, NamedTuple
+
+from celery_strategies.simulation.fair_share import FairQueue, Job, Start
+from celery_strategies.strategies import CustomStrategy, compute_demand, order_queues
+
+
+class Fetched(NamedTuple):
+    """What :meth:`SimulatedWorker.finish` needs to know about a job that has started."""
+
+    queue: str
+    start: Start
+    is_borrowed: bool
+
+
+class SimulatedWorker(Generic[Job]):
+    """A worker and its queues, which have no priorities and no limits. Times are in seconds."""
+
+    def __init__(
+        self, queues: Iterable[str], strategy: str | CustomStrategy, *, by_time: bool
+    ) -> None:
+        self._queues = {name: FairQueue[Job](by_time=by_time) for name in queues}
+        self._strategy = strategy
+        #: In rank order, or for ``least_busy`` in the order of the turns.
+        self._lengths = dict.fromkeys(self._queues, 0)
+        self._borrowed = dict.fromkeys(self._queues, 0)
+        self._started_at = dict.fromkeys(self._queues, -math.inf)
+        self._previous: str | None = None
+
+    def __bool__(self) -> bool:
+        return any(self._lengths.values())
+
+    def add(self, job: Job, queue: str, tenant: str, weight: float = 1) -> None:
+        """Publish a job. An empty string stands for no tenant."""
+        self._queues[queue].add(job, tenant, weight)
+        self._lengths[queue] += 1
+
+    def fetch(self, now: float, ended: Fetched | None = None) -> tuple[Job, Fetched]:
+        """Start the next job, in a slot whose last job has just *ended*, or else in an idle one. One must wait."""
+        counts = self._count_busy(now, ended) if self._strategy == "least_busy" else {}
+        order = order_queues(self._strategy, self._lengths, self._previous, counts)
+        name = self._previous = next(filter(self._lengths.get, order))
+        is_borrowed = counts.get(name, math.inf) < self._queues[name].running
+        job, start = self._queues[name].start()
+        self._lengths[name] -= 1
+        if counts:
+            self._lengths[name], self._started_at[name] = self._lengths.pop(name), now
+            self._borrowed[name] += is_borrowed and not start.tenant
+        return job, Fetched(name, start, is_borrowed)
+
+    def finish(self, fetched: Fetched, run_time: float) -> None:
+        """End a job."""
+        self._queues[fetched.queue].finish(fetched.start, run_time)
+        self._borrowed[fetched.queue] = 0
+
+    def _count_busy(self, now: float, ended: Fetched | None) -> dict[str, int]:
+        """Return the running jobs of each queue, or its demand where that applies and is lower."""
+        counts: dict[str, int] = {}
+        for name in reversed(self._lengths):
+            queue, count = self._queues[name], self._queues[name].running
+            was_borrowed = ended and ended.is_borrowed and ended.queue == name
+            if queue and (count > min(counts.values(), default=count) or was_borrowed):
+                tenant, running, run_time = queue.peek()
+                own = running if tenant else self._borrowed[name]
+                count = min(count, compute_demand(own, run_time, now - self._started_at[name]))
+            counts[name] = count
+        return counts

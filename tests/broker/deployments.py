@@ -1,0 +1,236 @@
+"""Random deployments of a multi-tenant app, and how long their jobs wait here and on stock Celery."""
+
+from __future__ import annotations
+
+import heapq
+import json
+import math
+from collections import defaultdict, deque
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from random import Random
+from typing import NamedTuple, Protocol
+
+from celery_strategies.broker.models import WorkerInfo
+from celery_strategies.simulation.replay import Waits
+from tests.broker.fleet import FAIR, KEYS, Fleet, build_message
+from tests.support.clock import Clock
+
+QUEUES = ("default", "mail", "hooks", "reports", "bulk")
+#: The seconds for which light tenants publish, and after which a run ends.
+DURATION, END = 100, 200
+#: Long jobs take more seconds than this.
+LONG = 20
+
+
+class Job(NamedTuple):
+    """A job. Times are in seconds."""
+
+    published_at: float
+    tenant: str | None
+    run_time: float
+    queue: str
+    #: The name under which the wait of a light tenant's short job is compared.
+    watched: str | None = None
+
+
+class Plan(NamedTuple):
+    weight: int | None = None
+    concurrency: int | None = None
+
+
+PLANS = (
+    [Plan()],
+    [Plan(1), Plan(1), Plan(3), Plan(10)],
+    [Plan(1, 2), Plan(3, 5), Plan(3)],
+)
+
+
+@dataclass
+class Deployment:
+    """Workers with the settings of ``setup()``, and their jobs."""
+
+    #: The queues and the number of slots of each worker.
+    workers: list[tuple[tuple[str, ...], int]]
+    plans: dict[str | None, Plan]
+    jobs: list[Job] = field(default_factory=list)
+    description: list[str] = field(default_factory=list)
+
+
+def draw_deployment(seed: int) -> Deployment:
+    """Return a deployment in which a few light tenants meet floods, fan-outs and long jobs."""
+    rng = Random(seed)
+    queues = QUEUES[: rng.randint(1, len(QUEUES))]
+    workers = [(queues, rng.choice([2, 4, 6])) for _ in range(rng.randint(1, 3))]
+    if len(queues) > 1 and rng.random() < 0.3:
+        workers.append(((rng.choice(queues),), 2))
+    plans = rng.choice(PLANS)
+    deployment = Deployment(workers, defaultdict(lambda: rng.choice(plans), {None: Plan()}))
+    deployment.description.append(f"workers {workers}, plans {[tuple(each) for each in plans]}")
+    slots = sum(count for _, count in workers)
+    for number in range(rng.randint(1, 3)):
+        _add_load(deployment, rng, f"load{number}", rng.choice(queues), slots)
+    for number in range(rng.randint(3, 8)):
+        _add_light_tenant(deployment, rng, f"light{number}", rng.choice(queues))
+    deployment.jobs.sort(key=lambda job: job.published_at)
+    return deployment
+
+
+def _add_load(deployment: Deployment, rng: Random, name: str, queue: str, slots: int) -> None:
+    """Add a few long jobs, or enough jobs to keep all slots busy for about a minute or more."""
+    kind = rng.choice(["flood", "fan-out", "long jobs", "stream of long jobs"])
+    start, spacing = rng.uniform(0, DURATION / 2), 0.0
+    if "long" in kind:
+        run_time, count = rng.choice([60, 600]), rng.randint(1, slots - 1)
+        tenants = rng.choice([0, count, count, count])
+        if "stream" in kind:
+            start, spacing, count = start - run_time, run_time / count, count * 3
+    else:
+        run_time = rng.choice([0.5, 2, 10, 60])
+        count = math.ceil(slots * max(3, 60 / run_time))
+        tenants = rng.choice([0, 1, 1, 1] if kind == "flood" else [count // 3, count])
+    deployment.description.append(
+        f"{kind} in {queue} from {start:.0f} s: {count} jobs of {run_time} s, {tenants} tenants"
+    )
+    for number in range(count):
+        tenant = f"{name}-{number % tenants}" if tenants else None
+        job = Job(start + number * spacing, tenant, run_time * rng.uniform(0.5, 1.5), queue)
+        deployment.jobs.append(job)
+
+
+def _add_light_tenant(deployment: Deployment, rng: Random, name: str, queue: str) -> None:
+    """Add a few short jobs. Their tenant may be known from earlier, or else they may have none."""
+    is_anonymous = not any(job.tenant is None for job in deployment.jobs) and rng.random() < 0.1
+    tenant, run_time = None if is_anonymous else name, rng.choice([0.05, 0.3, 1])
+    times = [rng.uniform(0, DURATION) for _ in range(rng.randint(3, 10))]
+    if is_known := rng.random() < 0.5:
+        deployment.jobs.append(Job(-700 + rng.uniform(0, 50), tenant, run_time, queue))
+    if has_long_job := not is_anonymous and rng.random() < 0.1:
+        deployment.jobs.append(Job(rng.uniform(0, DURATION / 2), tenant, 60, queue))
+    traits = {"known": is_known, "no tenant": is_anonymous, "one long job": has_long_job}
+    label = f"{name} ({', '.join([queue, f'{run_time} s', *filter(traits.get, traits)])})"
+    deployment.jobs += [Job(time, tenant, run_time, queue, label) for time in times]
+
+
+class Broker(Protocol):
+    """Jobs are numbered by their position in the deployment, and slots by worker and index."""
+
+    def advance(self, now: float) -> None: ...
+
+    def publish(self, number: int, job: Job) -> None: ...
+
+    def fetch(self, worker: int, slot: int) -> int | None: ...
+
+
+class StockBroker:
+    """FIFO queues, which each worker serves in turn. It is kind to stock Celery, because nothing is prefetched."""
+
+    def __init__(self, deployment: Deployment) -> None:
+        self._turns = [list(queues) for queues, _ in deployment.workers]
+        self._queues = defaultdict[str, deque[int]](deque)
+
+    def advance(self, now: float) -> None:
+        pass
+
+    def publish(self, number: int, job: Job) -> None:
+        self._queues[job.queue].append(number)
+
+    def fetch(self, worker: int, slot: int) -> int | None:
+        turns = self._turns[worker]
+        if queue := next((queue for queue in turns if self._queues[queue]), None):
+            turns.append(turns.pop(turns.index(queue)))
+            return self._queues[queue].popleft()
+        return None
+
+
+class RedisBroker:
+    """The real scripts."""
+
+    def __init__(self, deployment: Deployment, fleet: Fleet, clock: Clock) -> None:
+        self._deployment, self._fleet, self._clock = deployment, fleet, clock
+        self._origin = clock.time() - deployment.jobs[0].published_at
+        self._unsorted = set[str]()
+        self._slots = []
+        for number, (queues, count) in enumerate(deployment.workers):
+            info = WorkerInfo(f"w{number}", queues=queues, slots=count, stale_after=10**6)
+            fleet.declare(info, *[replace(FAIR, share_by_time=True)] * len(queues))
+            names = " ".join(queues)
+            self._slots.append([fleet.slot(names, "least_busy", info.name) for _ in range(count)])
+
+    def advance(self, now: float) -> None:
+        self._clock.advance(max(0, self._origin + now - self._clock.time()))
+        if any(plan.concurrency for plan in self._deployment.plans.values()):
+            self._fleet.store.promote_scheduled(self._deployment.workers[0][0])
+
+    def publish(self, number: int, job: Job) -> None:
+        plan = self._deployment.plans[job.tenant]
+        message = json.loads(build_message(str(number), job.tenant, plan.weight))
+        if plan.concurrency:
+            message["headers"]["fair_concurrency"] = plan.concurrency
+        self._fleet.client.lpush(KEYS.kombu_list(job.queue, 0), json.dumps(message))
+        self._unsorted.add(job.queue)
+
+    def fetch(self, worker: int, slot: int) -> int | None:
+        while self._unsorted:
+            self._fleet.classify(self._unsorted.pop())
+        name = self._slots[worker][slot].fetch()
+        return None if name is None else int(name)
+
+
+class Start(NamedTuple):
+    time: float
+    #: The queues of the worker.
+    queues: tuple[str, ...]
+
+
+def run(deployment: Deployment, broker: Broker) -> list[Start]:
+    """Return when each job has started, or END. The run stops once no watched job is left."""
+    jobs, published, started = deployment.jobs, 0, 0
+    starts, watched = [Start(END, ())] * len(jobs), sum(bool(job.watched) for job in jobs)
+    idle = [(n, slot) for n, (_, count) in enumerate(deployment.workers) for slot in range(count)]
+    ends: list[tuple[float, tuple[int, int]]] = []
+    now = jobs[0].published_at
+    while watched and now < END:
+        broker.advance(now)
+        while published < len(jobs) and jobs[published].published_at <= now:
+            broker.publish(published, jobs[published])
+            published += 1
+        # A slot whose job has ended fetches first, and in any case. The others try until one of their worker fails.
+        freed = [heapq.heappop(ends)[1]] if ends and ends[0][0] <= now else []
+        candidates, idle, exhausted = freed + idle, [], set()
+        for worker, slot in candidates:
+            if worker in exhausted or (number := broker.fetch(worker, slot)) is None:
+                idle.append((worker, slot))
+                exhausted.add(worker)
+            else:
+                starts[number] = Start(now, deployment.workers[worker][0])
+                started, watched = started + 1, watched - bool(jobs[number].watched)
+                heapq.heappush(ends, (now + jobs[number].run_time, (worker, slot)))
+        next_publish = jobs[published].published_at if published < len(jobs) else END
+        # While slots are idle beside a backlog, limits need their timers.
+        is_held = idle and started < published
+        now = min(next_publish, ends[0][0] if ends else END, now + 0.5 if is_held else END)
+    return starts
+
+
+def compare(deployment: Deployment, ours: list[Start]) -> Iterator[str]:
+    """Describe each light tenant whose p95 wait is over twice that on stock Celery, plus one job's run time.
+
+    That job is not simply the longest, which would excuse nearly any wait. It is the longest of the short ones, or
+    else as much of a long one as the tenant had to wait without any job starting on a worker of its queue.
+    """
+    jobs, stock = deployment.jobs, run(deployment, StockBroker(deployment))
+    for name in sorted({job.watched for job in jobs if job.watched}):
+        own = {number: job for number, job in enumerate(jobs) if job.watched == name}
+        before, after = (
+            Waits.summarize(starts[number].time - job.published_at for number, job in own.items())
+            for starts in (stock, ours)
+        )
+        run_times = [job.run_time for job in jobs if job.run_time < LONG]
+        for number, job in own.items():
+            first, last = job.published_at, ours[number].time
+            times = [time for time, queues in ours if job.queue in queues and first < time < last]
+            run_times += [b - a for a, b in pairwise([first, *sorted(times), last])]
+        if after.p95 > 2 * before.p95 + max(run_times):
+            yield f"{name} waits {after.p95:.1f} s, and on stock Celery {before.p95:.1f} s"
