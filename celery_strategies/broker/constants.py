@@ -100,7 +100,9 @@ LOAD_TOLERANCE = 1 - 1e-9
 LOAD_SKEW = 2**-36
 #: A job's run time moves its tenant's mean by one part in this many of their difference.
 RUN_TIME_SMOOTHING = 8
-#: Two fields of a queue's hash ``run_times``: its last start, and its borrowed slots. See ``_least_busy.lua``.
+#: Fields of a queue's hash ``run_times``, for ``_least_busy.lua``: the lower of the queue's mean and its last run time,
+#: its last start, and the slots that jobs without a tenant have borrowed.
+RECENT_FIELD = f"{ID_SEPARATOR}recent"
 STARTED_AT_FIELD, BORROWED_FIELD = f"{ID_SEPARATOR}started_at", f"{ID_SEPARATOR}borrowed"
 #: A job yields for a busier queue only if that has started nothing for this long. It would else do so all the time.
 STALL_MS = 1000

@@ -98,6 +98,7 @@ class FairQueue(Generic[Job]):
         #: In seconds, by tenant. None stands for all tenants.
         self._mean_run_times: dict[str | None, float] = {}
         self._mean_stride = 0.0
+        self.recent_run_time: float | None = None
 
     def __bool__(self) -> bool:
         return bool(self._idle or self._busy)
@@ -124,9 +125,9 @@ class FairQueue(Generic[Job]):
             self._place(tenant)
 
     def peek(self) -> tuple[str, int, float | None]:
-        """Return the next tenant, its running jobs, and its mean run time or else the queue's. A job must wait."""
-        tenant, means = self._select(), self._mean_run_times
-        return tenant.name, tenant.running, means.get(tenant.name) or means.get(None)
+        """Return the next tenant, its running jobs, and its mean run time, if it has one. A job must wait."""
+        tenant = self._select()
+        return tenant.name, tenant.running, self._mean_run_times.get(tenant.name)
 
     def start(self) -> tuple[Job, Start]:
         """Remove the next job, and count it as running. The queue must not be empty."""
@@ -159,6 +160,7 @@ class FairQueue(Generic[Job]):
             self._mean_stride = _smooth(self._mean_stride, stride)
         for name in (tenant.name, None):
             self._mean_run_times[name] = _smooth(self._mean_run_times.get(name), run_time)
+        self.recent_run_time = min(run_time, self._mean_run_times[None])
         self._busy.pop(tenant.name, None)
         self._place(tenant)
 

@@ -65,8 +65,9 @@ class SimulatedWorker(Generic[Job]):
             queue, count = self._queues[name], self._queues[name].running
             was_borrowed = ended and ended.is_borrowed and ended.queue == name
             if queue and (count > min(counts.values(), default=count) or was_borrowed):
-                tenant, running, run_time = queue.peek()
+                tenant, running, mean = queue.peek()
                 own = running if tenant else self._borrowed[name]
-                count = min(count, compute_demand(own, run_time, now - self._started_at[name]))
+                pause = now - self._started_at[name]
+                count = min(count, compute_demand(own, mean, queue.recent_run_time, pause))
             counts[name] = count
         return counts

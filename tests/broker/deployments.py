@@ -90,9 +90,13 @@ def _add_load(deployment: Deployment, rng: Random, name: str, queue: str, slots:
         run_time = rng.choice([0.5, 2, 10, 60])
         count = math.ceil(slots * max(3, 60 / run_time))
         tenants = rng.choice([0, 1, 1, 1] if kind == "flood" else [count // 3, count])
+    are_known = tenants < 100 and rng.random() < 0.3
     deployment.description.append(
         f"{kind} in {queue} from {start:.0f} s: {count} jobs of {run_time} s, {tenants} tenants"
+        + " that have run short jobs" * are_known
     )
+    for number in range(tenants if are_known else 0):
+        deployment.jobs.append(Job(rng.uniform(-900, -700), f"{name}-{number}", 0.1, queue))
     for number in range(count):
         tenant = f"{name}-{number % tenants}" if tenants else None
         job = Job(start + number * spacing, tenant, run_time * rng.uniform(0.5, 1.5), queue)

@@ -15,8 +15,8 @@ from typing import Any
 
 from celery_strategies.broker.constants import (
     BORROWED_FIELD,
-    ID_SEPARATOR,
     KEEP_PLACE_MS,
+    RECENT_FIELD,
     SEQUENCE_HEADER,
     UNIQUE_FIELD,
 )
@@ -293,9 +293,9 @@ class Simulation:
         pause_ms, demands = max(1, abs(model.now - self.started_at[queue])), []
         for job in model.select(State.QUEUED, queue):
             for tenant in {job.tenant, None if job.is_migrated else job.tenant}:
-                fields = tenant or "", ID_SEPARATOR, BORROWED_FIELD
-                mean, queue_mean, borrowed = self.store.connection.execute("HMGET", key, *fields)
-                pace = int(float(mean or queue_mean or 1000) / pause_ms)
+                fields = tenant or "", RECENT_FIELD, BORROWED_FIELD
+                mean, recent, borrowed = self.store.connection.execute("HMGET", key, *fields)
+                pace = int(max(float(mean or 0), float(recent or 1000)) / pause_ms)
                 counts = [model.count_running(queue, tenant)] if tenant else [0, int(borrowed or 0)]
                 demands += [count + pace for count in counts]
         return demands

@@ -191,13 +191,29 @@ def test_a_tenants_own_jobs_count_against_it(fleet, clock, own, expected):
     assert turn_over(slots[8:], clock, 60, 1) == expected
 
 
-def test_a_fan_out_of_jobs_that_are_known_to_be_long_leaves_short_jobs_their_slot(fleet, clock):
+def test_one_long_job_that_has_ended_does_not_slow_down_all_new_tenants(fleet, clock):
+    slots = start_worker(fleet, 5)
+    fleet.publish("early*1 w*1 x*1 y*1 z*1", "mail")
+    fetch(slots)
+    fleet.publish("bulk*60", "exports")
+    assert turn_over(slots[:1], clock, 0.1, 1) + turn_over(slots[1:2], clock, 80, 1) == "bb"
+    fleet.publish("new1-*1 new2-*1 new3-*1", "mail")
+    assert turn_over(slots[:1], clock, 0.1, 5) == "nbnbn"
+
+
+@pytest.mark.parametrize("has_run_short_jobs", [False, True])
+def test_a_fan_out_of_long_jobs_leaves_short_jobs_the_slot_that_it_has_freed(
+    fleet, clock, has_run_short_jobs
+):
     slots = start_worker(fleet, 4)
+    if has_run_short_jobs:
+        fleet.publish(FAN_OUT, "exports")
+        assert turn_over(slots[:1], clock, 0.01, 61).endswith("b.")
     fleet.publish(FAN_OUT, "exports")
     fetch(slots)
     assert turn_over(slots[:1], clock, 60, 1) == "b"
     fleet.publish("a*20", "mail")
-    assert turn_over(slots[1:2], clock, 1, 21) == "a" * 20 + "b"
+    assert turn_over(slots[1:2], clock, 0.1, 21) == "a" * 20 + "b"
 
 
 @with_and_without_tenants

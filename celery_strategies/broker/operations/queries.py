@@ -308,11 +308,11 @@ def get_weights(store: Store, queue: str, subqueues: Iterable[JobList]) -> dict[
 
 def get_demand(store: Store, queue: str, tenant: str | None, running: int, now: float) -> int:
     """Return a queue's demand under ``least_busy``, given its next tenant and that tenant's running jobs."""
-    fields = constants.ID_SEPARATOR, constants.STARTED_AT_FIELD, constants.BORROWED_FIELD
+    fields = constants.RECENT_FIELD, constants.STARTED_AT_FIELD, constants.BORROWED_FIELD
     stored = store.connection.execute("HMGET", store.keys.run_times(queue), tenant or "", *fields)
-    own_mean, queue_mean, started_at, borrowed = (float(value or 0) for value in stored)
-    run_time, pause = (own_mean or queue_mean) / 1000, abs(now - started_at / 1000)
-    return compute_demand(running if tenant else int(borrowed), run_time, pause)
+    mean, recent, started_at = (float(value or 0) / 1000 for value in stored[:3])
+    own = running if tenant else int(stored[3] or 0)
+    return compute_demand(own, mean, recent, abs(now - started_at))
 
 
 def get_stopped(store: Store, queue: str) -> dict[tuple[str | None, int], bool]:

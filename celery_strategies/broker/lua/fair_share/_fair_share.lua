@@ -132,8 +132,8 @@ end
 local function compute_stride(state, run_time_ms)
   local size = 1
   if state.share_by_time then
-    size = (run_time_ms or get_usage(state).tenant_mean or get_usage(state).queue_mean or constants.DEFAULT_RUN_TIME_MS)
-      / 1000
+    local usage = get_usage(state)
+    size = (run_time_ms or usage.tenant_mean or usage.queue_mean or constants.DEFAULT_RUN_TIME_MS) / 1000
   end
   return TIE_RANGE * math.max(1, math.floor(constants.TURN_UNITS * size / state.weight + 0.5))
 end
@@ -386,12 +386,8 @@ end
 -- powers of two. The hash `run_times` has the last finish time that each such class was given.
 local function keep_arrival_order(state, finish_time)
   local mean = state.share_by_time and get_usage(state).tenant_mean
-  local field = ids.ALL_TENANTS
-    .. state.priority
-    .. ' '
-    .. state.weight
-    .. ' '
-    .. (mean and select(2, math.frexp(mean)) or '')
+  local exponent = mean and select(2, math.frexp(mean)) or ''
+  local field = table.concat({ ids.ALL_TENANTS, state.priority, state.weight, exponent }, ' ')
   local last = tonumber(call('HGET', keys.run_times(state.queue), field)) or 0
   if last >= finish_time then
     local index = keys.subqueues(state.queue, state.priority)
@@ -529,10 +525,12 @@ local function record_run_time(state, reservation)
   local stride = compute_stride(state, run_time_ms)
   local tenant_mean, queue_mean = smooth(usage.tenant_mean, run_time_ms), smooth(usage.queue_mean, run_time_ms)
   local delta = reservation.share_by_time and reservation.stride and stride - reservation.stride or 0
-  local means =
-    { state.tenant, tenant_mean, ids.ALL_TENANTS, queue_mean, MEAN_STRIDE, smooth(usage.mean_stride, stride) }
-  local last_turn = (usage.last_turn or 0) + delta
-  fair_share.save_usage(state.queue, usage.field, last_turn, constants.BORROWED_FIELD, '0', unpack(means))
+  local mean_stride, last_turn = smooth(usage.mean_stride, stride), (usage.last_turn or 0) + delta
+  local means = { state.tenant, tenant_mean, ids.ALL_TENANTS, queue_mean, MEAN_STRIDE, mean_stride }
+  -- For _least_busy.lua. After one long job, the mean alone would stay high for dozens of short ones.
+  local recent = math.min(run_time_ms, queue_mean)
+  local fields = { constants.RECENT_FIELD, recent, constants.BORROWED_FIELD, '0', unpack(means) }
+  fair_share.save_usage(state.queue, usage.field, last_turn, unpack(fields))
   return delta
 end
 

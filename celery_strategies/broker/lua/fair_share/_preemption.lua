@@ -103,10 +103,10 @@ local function holds_as_much(turn, reservation, selection, equal_may_go)
   return fair_share.is_passed_over(other, own) and not (equal_may_go and fair_share.is_passed_over(own, other))
 end
 
--- Return whether a member of the selection is less busy than a reserved job's queue, which has `count` running jobs.
+-- Return whether another queue of the selection is less busy than that of a reserved job, which runs `count` jobs.
 local function is_less_busy(other, reservation, count)
-  if other.queue == reservation.queue or running.count_queue(other.queue) < count then
-    return other.queue ~= reservation.queue
+  if running.count_queue(other.queue) < count then
+    return true
   end
   local demand, pause_ms = require('least_busy').get_demand(reservation, other.queue, other.priorities)
   return demand < count and pause_ms >= constants.STALL_MS
@@ -120,7 +120,8 @@ local function find_urgent_queues(reservation, selection, standby)
   for _, each in ipairs(selection) do
     local queue = each.queue
     outranks = outranks and queue ~= reservation.queue
-    local goes_first = outranks or own_count and is_less_busy(each, reservation, own_count)
+    local goes_first = outranks
+      or own_count and queue ~= reservation.queue and is_less_busy(each, reservation, own_count)
     local priorities = select_priorities(reservation, queue, each.priorities, goes_first, selection.across_queues)
     for _, priority in ipairs(standby[queue] and {} or priorities) do
       local turn = dequeue.peek(reservation, queue, priority)
