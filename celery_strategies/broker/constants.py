@@ -104,8 +104,10 @@ RUN_TIME_SMOOTHING = 8
 #: its last start, and the slots that jobs without a tenant have borrowed.
 RECENT_FIELD = f"{ID_SEPARATOR}recent"
 STARTED_AT_FIELD, BORROWED_FIELD = f"{ID_SEPARATOR}started_at", f"{ID_SEPARATOR}borrowed"
-#: A job yields for a busier queue only if that has started nothing for this long. It would else do so all the time.
-STALL_MS = 1000
+#: A queue begins to borrow only after it has started nothing for this long, because finding its next tenant is costly.
+BORROW_PAUSE_MS = 50
+#: The same for a slot whose job would have to yield. Otherwise jobs would keep yielding between equally busy queues.
+YIELD_PAUSE_MS = 1000
 
 # Workers
 

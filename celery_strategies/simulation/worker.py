@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable
 from typing import Generic, NamedTuple
 
+from celery_strategies.broker.constants import BORROW_PAUSE_MS
 from celery_strategies.simulation.fair_share import FairQueue, Job, Start
 from celery_strategies.strategies import CustomStrategy, compute_demand, order_queues
 
@@ -63,11 +64,12 @@ class SimulatedWorker(Generic[Job]):
         counts: dict[str, int] = {}
         for name in reversed(self._lengths):
             queue, count = self._queues[name], self._queues[name].running
-            was_borrowed = ended and ended.is_borrowed and ended.queue == name
-            if queue and (count > min(counts.values(), default=count) or was_borrowed):
+            had_slot = ended and ended.is_borrowed and ended.queue == name
+            pause = now - self._started_at[name]
+            is_passed_over = count > min(counts.values(), default=count)
+            if queue and (had_slot or (is_passed_over and 1000 * pause >= BORROW_PAUSE_MS)):
                 tenant, running, mean = queue.peek()
                 own = running if tenant else self._borrowed[name]
-                pause = now - self._started_at[name]
                 count = min(count, compute_demand(own, mean, queue.recent_run_time, pause))
             counts[name] = count
         return counts

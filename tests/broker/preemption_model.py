@@ -10,7 +10,7 @@ from collections.abc import Callable
 from operator import le, lt
 from typing import TYPE_CHECKING, NamedTuple
 
-from celery_strategies.broker.constants import STALL_MS
+from celery_strategies.broker.constants import YIELD_PAUSE_MS
 from celery_strategies.broker.models import LimitId
 from tests.broker.model import Job
 
@@ -114,7 +114,7 @@ class PreemptionModel:
     def _compare_queues(self, queue: str, job: Job) -> list[bool]:
         """Return whether a queue is less busy than that of a running job, for each demand that it may have."""
         count, own = self._model.count_queue(queue), self._model.count_queue(job.queue)
-        is_stalled = abs(self._model.now - self._simulation.started_at[queue]) >= STALL_MS
+        is_stalled = abs(self._model.now - self._simulation.started_at[queue]) >= YIELD_PAUSE_MS
         demands = self._simulation.get_demands(queue) if is_stalled and queue != job.queue else []
         return [min(count, demand) < own for demand in demands or [count]]
 

@@ -197,22 +197,22 @@ end
 
 local is_discounted = {}
 
--- Return by position how busy each queue is (see _least_busy.lua), or nil if it is known to be empty. The demand takes
--- long to compute. So it counts only if a less busy queue has had a turn since, or the slot was borrowed for the queue.
+-- Return by position how busy each queue is (see _least_busy.lua), or nil if it is known to be empty. A queue's demand
+-- counts only if a less busy queue has had a turn since its own, or if it had borrowed this slot.
 local function count_busy(turns)
   local counts, lowest = {}, math.huge
   for turn = #turns, 1, -1 do
     local position, queue = turns[turn], queue_names[turns[turn]]
-    if not is_known_empty(position) then
-      local count = #turns > 1 and require('running').count_queue(queue) or 0
-      local was_borrowed = previous and previous.is_borrowed and previous.queue == queue
-      if (count > lowest or count > 0 and was_borrowed) and not (standby and standby.queues[queue]) then
-        local slot_only = { tag = reservations.build_tag(worker_id, slot) }
-        local demand = require('least_busy').get_demand(slot_only, queue, priorities[position])
-        count, is_discounted[position] = math.min(count, demand), demand < count
-      end
-      counts[position], lowest = count, math.min(lowest, count)
+    local count = not is_known_empty(position) and (#turns > 1 and require('running').count_queue(queue) or 0) or nil
+    local had_slot = previous and previous.is_borrowed and previous.queue == queue
+    counts[position] = count
+    if count and (count > lowest or had_slot) and not (standby and standby.queues[queue]) then
+      local free_slot, pause_ms = { tag = reservations.build_tag(worker_id, slot) }, constants.BORROW_PAUSE_MS
+      counts[position] =
+        require('least_busy').discount(count, queue, priorities[position], free_slot, had_slot and 0 or pause_ms)
+      is_discounted[position] = counts[position] < count
     end
+    lowest = math.min(lowest, counts[position] or lowest)
   end
   return counts
 end

@@ -18,22 +18,26 @@ local keys = require('keys')
 
 local least_busy = {}
 
--- Return a queue's demand, and the milliseconds since its last start. The demand is infinite if the queue has no job to
--- start in any of the `priorities`. `reservation` is as for dequeue.peek().
-function least_busy.get_demand(reservation, queue, priorities)
+-- Return the `count` of a queue's running jobs, or its demand if that is lower and the queue has started nothing for
+-- `min_pause_ms`. `priorities` is a string of digits, and `reservation` is as for dequeue.peek().
+function least_busy.discount(count, queue, priorities, reservation, min_pause_ms)
+  local key = keys.run_times(queue)
+  local recent, started_at, borrowed =
+    unpack(call('HMGET', key, constants.RECENT_FIELD, constants.STARTED_AT_FIELD, constants.BORROWED_FIELD))
+  local pause_ms = math.max(1, math.abs(clock.now_ms - (started_at or 0)))
+  recent = recent or constants.DEFAULT_RUN_TIME_MS
+  if pause_ms < min_pause_ms or recent / pause_ms >= count then
+    return count
+  end
   for priority in priorities:gmatch('%d') do
     local turn = require('dequeue').peek(reservation, queue, priority)
     if turn then
       local tenant = turn == true and ids.NO_TENANT or turn.tenant
-      local fields = { tenant, constants.RECENT_FIELD, constants.STARTED_AT_FIELD, constants.BORROWED_FIELD }
-      local mean, recent, started_at, borrowed = unpack(call('HMGET', keys.run_times(queue), unpack(fields)))
-      local run_time_ms = math.max(mean or 0, recent or constants.DEFAULT_RUN_TIME_MS)
-      local pause_ms = math.max(1, math.abs(clock.now_ms - (started_at or 0)))
       local own = tenant == ids.NO_TENANT and (borrowed or 0) or turn.count
-      return own + math.floor(run_time_ms / pause_ms), pause_ms
+      return math.min(count, own + math.floor(math.max(recent, call('HGET', key, tenant) or 0) / pause_ms))
     end
   end
-  return math.huge
+  return count
 end
 
 -- Note that a worker with several queues has reserved a job, and have fair_share.end_job() record its run time.

@@ -103,15 +103,6 @@ local function holds_as_much(turn, reservation, selection, equal_may_go)
   return fair_share.is_passed_over(other, own) and not (equal_may_go and fair_share.is_passed_over(own, other))
 end
 
--- Return whether another queue of the selection is less busy than that of a reserved job, which runs `count` jobs.
-local function is_less_busy(other, reservation, count)
-  if running.count_queue(other.queue) < count then
-    return true
-  end
-  local demand, pause_ms = require('least_busy').get_demand(reservation, other.queue, other.priorities)
-  return demand < count and pause_ms >= constants.STALL_MS
-end
-
 -- Return the queues with a job that may run, and that goes before a reserved job by the strategy or by its priority.
 -- Returns nil if the slot could thus go to a tenant that holds as much.
 local function find_urgent_queues(reservation, selection, standby)
@@ -120,8 +111,11 @@ local function find_urgent_queues(reservation, selection, standby)
   for _, each in ipairs(selection) do
     local queue = each.queue
     outranks = outranks and queue ~= reservation.queue
-    local goes_first = outranks
-      or own_count and queue ~= reservation.queue and is_less_busy(each, reservation, own_count)
+    local count = own_count and queue ~= reservation.queue and running.count_queue(queue)
+    if count and count >= own_count then
+      count = require('least_busy').discount(count, queue, each.priorities, reservation, constants.YIELD_PAUSE_MS)
+    end
+    local goes_first = outranks or count and count < own_count
     local priorities = select_priorities(reservation, queue, each.priorities, goes_first, selection.across_queues)
     for _, priority in ipairs(standby[queue] and {} or priorities) do
       local turn = dequeue.peek(reservation, queue, priority)
