@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from celery_strategies.execution.backoff import Backoff
     from celery_strategies.execution.checkpoints import checkpoint, last_checkpoint
     from celery_strategies.execution.coroutines import lifespan
+    from celery_strategies.execution.costs import settle_cost
     from celery_strategies.execution.current import fencing_token
     from celery_strategies.execution.loops import checkpointed
 
@@ -70,6 +71,7 @@ __all__ = (
     "limit",
     "limits_concurrency",
     "publish",
+    "settle_cost",
     "setup",
     "tenant",
     "tenant_middleware",
@@ -85,6 +87,7 @@ _LAZY_IMPORTS = {
     "checkpointed": "celery_strategies.execution.loops",
     "last_checkpoint": "celery_strategies.execution.checkpoints",
     "lifespan": "celery_strategies.execution.coroutines",
+    "settle_cost": "celery_strategies.execution.costs",
     "fencing_token": "celery_strategies.execution.current",
 }
 

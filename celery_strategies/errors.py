@@ -27,7 +27,7 @@ class FairShareError(StrategiesError, ValueError):
 
 
 class LimitError(StrategiesError, ValueError):
-    """The ``key`` or ``cost`` callable of a limit failed for a job, which is kept as failed."""
+    """A limit's ``key`` or ``cost`` callable failed for a job, which is kept as failed. Also from ``settle_cost``."""
 
 
 class UniqueKeyError(StrategiesError, ValueError):

@@ -121,7 +121,7 @@ METRICS = {
         "Time until a limit's back-off ends. Absent without one.", ("limit",)
     ),
     "limit_cost_total": Metric(
-        "Units that jobs have used of a rate with costs. A key's count restarts after 30 idle seconds.",
+        "Units charged to a rate with costs, before refunds. A key's count restarts after 30 idle seconds.",
         ("limit",),
         CounterMetricFamily,
     ),

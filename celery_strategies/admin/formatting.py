@@ -101,7 +101,7 @@ def format_limit_notes(limit: Limit) -> str:
         limit.is_from_header and "set by its jobs",
         limit.paused_until and format_pause(limit.paused_until),
         limit.backoff_until and f"backing off until {format_time(limit.backoff_until)}",
-        limit.total_cost is not None and f"weighted: {limit.total_cost:,.0f} units used so far",
+        limit.total_cost is not None and f"weighted: {limit.total_cost:,.0f} units charged so far",
     ]
     return "; ".join(note for note in notes if isinstance(note, str))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import sys
+import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
@@ -105,6 +106,8 @@ class TaskDelivery(Delivery):
     eta: float | None = None
     #: The limits that the task declares for this job. Set by admission.
     limits: Sequence[TaskLimit] = ()
+    #: The ``real_costs`` that Redis has confirmed.
+    sent_costs: dict[str, float] | None = None
     #: None unless the job is unique or debounced.
     unique_claim: UniqueClaim | None = None
     #: If the job is debounced, the task id of any later job of its key that has started. Set by admission.
@@ -137,6 +140,8 @@ class TaskDelivery(Delivery):
         """Also note whether the job is unique, and whether it resumes after a yield."""
         if outcome := super().open():
             return outcome
+        #: The values of ``settle_cost`` by the name of the limit, and a lock that keeps its calls to Redis in order.
+        self.real_costs, self.costs_lock = dict[str, float](), threading.Lock()
         self.unique_claim = UniqueClaim.from_envelope(self.envelope)
         if CHECKPOINT_PROPERTY in self.envelope["properties"]:
             saved = Checkpoint.from_envelope(self.envelope) or Checkpoint()
@@ -455,7 +460,12 @@ class TaskDelivery(Delivery):
             self.slot.call_with_retry(lambda store: store.classify_retry(self.reservation.tag))
 
     def settle(self, outcome: Outcome) -> None:
-        """Also save the last checkpoint of a job that may run again."""
+        """Also send the costs that Redis lacks, and save the last checkpoint of a job that may run again."""
+        if self.limits and self.outcome is None and self.real_costs not in ({}, self.sent_costs):
+            tag, costs = self.reservation.tag, self.real_costs.copy()
+            self.slot.call_with_retry(
+                lambda store: store.settle_costs(tag, costs), has_started=True
+            )
         if (
             self.checkpointer is not None
             and self.outcome is None

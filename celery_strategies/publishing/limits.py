@@ -87,7 +87,7 @@ def limit(
             against ``to``. By default a job counts until it finishes.
         cost: How many units of ``rate`` and ``burst`` a job uses, instead of one: a number, or a
             callable that receives the job's arguments. A job starts when one unit is
-            available, and later jobs wait for the rest.
+            available, and later jobs wait for the rest. ``settle_cost`` corrects an estimate.
 
     Returns:
         A decorator for a task function, a task class or a task.
@@ -188,6 +188,20 @@ def get_job_limits(
     return [*limits, rate_limit] if rate_limit.rule.interval_ms else limits
 
 
+def get_cost_limit_name(task: Task, name: str | None) -> str:
+    """Return the name of a task's limit with a cost, by default its only one. Raise LimitError if there is none."""
+    declarations: Sequence[LimitDeclaration] = get_declaration(task, LIMITS_ATTRIBUTE) or ()
+    names = sorted(each.name or task.name for each in declarations if each.cost is not None)
+    if not names:
+        raise LimitError(f"settle_cost: task {task.name} has no limit with a cost")
+    if name is None and len(names) == 1:
+        return names[0]
+    if name is None or name not in names:
+        rule = f"must name a limit of task {task.name} that has a cost: {', '.join(names)}"
+        raise LimitError(f"settle_cost: limit = {name!r}: {rule}")
+    return name
+
+
 def has_limits(task: Task, configured: LimitSettings) -> bool:
     """Return whether a task has a limit decorator, a configured limit or a ``rate_limit``."""
     return bool(_get_declarations(task, configured) or get_rate_limit(task).rule.interval_ms)
@@ -263,7 +277,7 @@ def _build_decorator(
     rule = parse_limit_rule(decorator_name, options, is_for_task=True)
     if cost is not None and not rule.interval_ms:
         raise invalid_setting(f"{decorator_name}: cost", cost, "requires a rate")
-    if cost is not None and not callable(cost) and not _is_valid_cost(cost):
+    if cost is not None and not callable(cost) and not is_valid_cost(cost):
         raise invalid_setting(
             f"{decorator_name}: cost", cost, f"must be a callable, or {COST_RULE}"
         )
@@ -273,7 +287,7 @@ def _build_decorator(
     )
 
 
-def _is_valid_cost(cost: object) -> bool:
+def is_valid_cost(cost: object) -> bool:
     """Return whether a value meets ``COST_RULE``."""
     if isinstance(cost, bool) or not isinstance(cost, Real | Decimal):
         return False
@@ -287,7 +301,7 @@ def _get_cost(
     cost = declaration.cost(*args, **kwargs) if callable(declaration.cost) else declaration.cost
     if declaration.cost is None:
         return None
-    if cost is None or not _is_valid_cost(cost):
+    if cost is None or not is_valid_cost(cost):
         raise ValueError(f"the cost {cost!r} is not {COST_RULE}")
     return float(cost)
 

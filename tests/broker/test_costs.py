@@ -6,7 +6,7 @@ import pytest
 
 from celery_strategies.broker.models import LimitId, TaskLimit
 from celery_strategies.settings import LimitRule
-from tests.broker.fleet import FAIR, Fleet
+from tests.broker.fleet import FAIR, KEYS, Fleet
 
 MINUTE_MS = 60_000
 
@@ -63,6 +63,20 @@ def test_a_job_that_does_not_start_gets_its_cost_back(fleet: Fleet, run_at):
     assert slot.start(get_limit(10)) == "a1"
     slot.requeue()
     assert run_at(0, {"a": 10}) == ["a1"]
+
+
+def test_a_refund_wakes_the_waiters_and_stops_at_the_burst(fleet: Fleet, run_at):
+    fleet.publish("a*1 b*30")
+    slot = fleet.slot()
+    assert slot.start(get_limit(100)) == "a1"
+    assert run_at(0, {"b": 1}) == []
+    fleet.client.delete(KEYS.marker("jobs"))
+    fleet.store.settle_costs(slot.held.tag, {"api": 98})
+    assert fleet.client.zrange(KEYS.marker("jobs"), 0, -1) == ["timer"]
+    assert run_at(50, {"b": 1}) == []
+    fleet.store.settle_costs(slot.held.tag, {"api": 0})
+    assert "job" in fleet.client.zrange(KEYS.marker("jobs"), 0, -1)
+    assert len(run_at(50, {"b": 1})) == 10
 
 
 def test_after_a_backoff_its_job_goes_first_and_no_burst_follows(fleet: Fleet, run_at):

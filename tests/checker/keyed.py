@@ -6,7 +6,7 @@ import itertools
 import time
 from typing import TYPE_CHECKING, Any
 
-from celery_strategies import debounce, limit, unique
+from celery_strategies import debounce, limit, settle_cost, unique
 from tests.checker.configuration import DEBOUNCE_WAIT, JOBS, METERED_BURST, METERED_RATE
 from tests.checker.events import KEYED_TASKS, Job
 
@@ -21,7 +21,7 @@ def declare(name: str, task: Any) -> None:
         return Job(*job).key
 
     def get_cost(job: list[Any], **_: object) -> int:
-        return Job(*job).cost
+        return Job(*job).cost + 1  # The job settles its real cost.
 
     decorators = {
         "unique": unique(key=get_key),
@@ -36,6 +36,12 @@ def declare(name: str, task: Any) -> None:
         ),
     }
     decorators[name](task)
+
+
+def settle(job: Job) -> None:
+    """Settle the real cost of a job, if its task has one."""
+    if job.task == "metered":
+        settle_cost(job.cost)
 
 
 class KeyedProducer:

@@ -44,7 +44,7 @@ from tests.checker.configuration import (
     WorkerSpec,
 )
 from tests.checker.events import KEYED_TASKS, EventKind, Job, Journal
-from tests.checker.keyed import declare
+from tests.checker.keyed import declare, settle
 from tests.checker.messages import build_signature, offer, register_serializers
 
 #: Seconds between two "alive" events of a job that should be ended from outside.
@@ -161,6 +161,7 @@ def perform(task: Task, job: Job) -> Iterator[float | Callable[[], None] | Await
         for _ in range(round(job.duration / ALIVE_INTERVAL)):
             yield ALIVE_INTERVAL
             record("alive", **run)
+    settle(job)
     record("end", **run)
     task.request.update(completed_run=run)
     has_backed_off = BACKOFF_SINCE_PROPERTY in (task.request.properties or {})

@@ -24,6 +24,7 @@ from celery_strategies import (
     debounce,
     limit,
     publish,
+    settle_cost,
     unique,
 )
 
@@ -128,6 +129,17 @@ def test_a_rate_holds(worker, define, is_celerys):
     assert worker.run(seconds=29) == []
     # A rate has a tolerance of 0.1 s.
     assert get_starts(worker.run(seconds=86400)) == [29.9, 59.9, 89.9, 119.9]
+
+
+def test_a_settled_cost_holds(app, worker):
+    @app.task(shared=False)
+    @limit(rate="1/m", cost=20)
+    def complete():
+        settle_cost(1)
+
+    for _ in range(3):
+        complete.delay()
+    assert get_starts(worker.run(seconds=150)) == [0, 59.9, 119.9]
 
 
 def test_an_ordered_queue_outlasts_a_jump_of_the_clock(app, worker, define):

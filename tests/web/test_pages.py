@@ -348,7 +348,7 @@ def test_unique_jobs_backoffs_and_costs_are_shown(app, client, store, fake_worke
     store.back_off(reservation.tag, reservation.message, 600, [LimitId.for_task("api")], outcome)
     assert "api is suspended because a job has raised Backoff" in client.read()
     assert re.match(
-        "api backing off until .* weighted: 40 units used", client.read_rows("limits")[0]
+        "api backing off until .* weighted: 40 units charged", client.read_rows("limits")[0]
     )
     assert re.search("Merged calls 1 .* Back-offs 1 ", client.read("task?name=sync"))
     assert "It is unique until its end, and has suppressed 1 duplicate" in client.read(

@@ -12,7 +12,7 @@ from urllib.request import urlopen
 
 import redis
 
-from celery_strategies import Backoff, debounce, limit, unique
+from celery_strategies import Backoff, debounce, limit, settle_cost, unique
 from tests.support import project
 from tests.support.waiting import sleep
 
@@ -125,6 +125,26 @@ def register_tasks(app, log_url):  # noqa: C901  # Each nested task counts as a 
     @limit(rate="100/s", burst=20, cost=lambda name, tokens: tokens)
     def complete(name, tokens):
         write(f"{name} {tokens}")
+
+    an_hour = limit(rate="100/s", name="tokens", cost=360_000)
+
+    @task("settle")
+    @an_hour
+    def settle():
+        settle_cost(1)
+        write("settled")
+
+    @task("settle_async")
+    @an_hour
+    async def settle_async():
+        await settle_cost(1)
+        write("settled")
+
+    @task("settle_unawaited")
+    @an_hour
+    async def settle_unawaited():
+        settle_cost(1)
+        write("settled")
 
 
 if "TEST_PROJECT" in os.environ:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -148,6 +148,11 @@ class ReservationOperations(BaseStore):
         ]
         arguments = (tag.encode(), json.dumps(requests), int(resumes))
         return bool(self.run_script("acquire_limits", *arguments))
+
+    def settle_costs(self, tag: DeliveryTag, costs: Mapping[str, float]) -> None:
+        """Replace what a running job has paid at some task limits, by name, with its real costs."""
+        for name, cost in costs.items():
+            self.run_script("settle_cost", tag.encode(), LimitId.for_task(name).encode(), cost)
 
     def start_unique(self, tag: DeliveryTag) -> bool | str:
         """Free the unique key of a job that is about to start.

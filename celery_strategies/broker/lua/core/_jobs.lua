@@ -8,6 +8,7 @@
 --   member          its member of a sorted set: see jobs.file()
 --   unique          its claim to a unique key: see _unique.lua
 --   crashes         how many processes have died while they ran it
+--   costs           what its latest start has paid at each limit with costs: see settle_cost.lua
 --   for_kombu       true if it goes to Kombu's list when it is due
 --   front           true if it leaves the outbox for the front of that list
 --   unknown_since   since when only workers that do not know its task have fetched it (ms)

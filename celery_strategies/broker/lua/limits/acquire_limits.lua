@@ -9,6 +9,7 @@
 local call = require('commands').call
 local clock = require('clock')
 local ids = require('ids')
+local jobs = require('jobs')
 local keys = require('keys')
 local limit_rules = require('limit_rules')
 local limits = require('limits')
@@ -95,8 +96,8 @@ end
 
 -- Move the tenant back on a limit's wait list by a job's cost. Joining the list `has_counted` it as an ordinary job.
 local function count_cost(request, has_counted)
-  local jobs = wait_lists.to_jobs(request.state, request.cost) - (has_counted and 1 or 0)
-  wait_lists.shift(queue, priority, ids.throttled_subqueue(tenant, request.id), jobs)
+  local count = wait_lists.to_jobs(request.state, request.cost) - (has_counted and 1 or 0)
+  wait_lists.shift(queue, priority, ids.throttled_subqueue(tenant, request.id), count)
 end
 
 -- Make a job wait for a limit. A tenant that begins to wait does so for as long as its first job's cost says, or it
@@ -176,6 +177,11 @@ if #to_acquire > 0 or next(expiry) then
   reservation.limit_expiry = next(expiry) and expiry or nil
   -- If the job is requeued, it goes before the jobs that wait for this limit.
   reservation.subqueue = ids.throttled_subqueue(tenant, throttled_by or to_acquire[1].id)
+end
+local job = not resumes and next(charged) and reservations.get_job(reservation)
+if job then
+  job.costs = charged
+  jobs.save(job)
 end
 reservation.admitted, reservation.costs = true, next(charged) and charged or nil
 reservations.save(reservation)

@@ -1,0 +1,34 @@
+-- Replace what a running job has paid at a task limit with its real cost. The difference goes to the limit's rate, and
+-- to the tenant's position on the wait list. The record has what was paid, because a job may settle after a yield.
+-- ARGV: prefix, delivery tag, limit id, cost
+-- Returns: nil
+-- Safe to repeat: the second call finds no difference.
+local call = require('commands').call
+local ids = require('ids')
+local jobs = require('jobs')
+local keys = require('keys')
+local limits = require('limits')
+local reservations = require('reservations')
+local wait_lists = require('wait_lists')
+
+local reservation, limit_id, cost = reservations.find(ARGV[2]), ARGV[3], tonumber(ARGV[4])
+local job, state = reservation and reservations.get_job(reservation), limits.get_state(limit_id)
+local paid = job and job.costs and job.costs[limit_id]
+if paid and state.interval_ms > 0 then
+  local surplus = wait_lists.to_jobs(state, paid) - wait_lists.to_jobs(state, cost)
+  if cost > paid then
+    limits.charge(limit_id, state, cost - paid)
+    call('HINCRBYFLOAT', keys.limit(limit_id), 'total_cost', cost - paid)
+  elseif cost < paid then
+    limits.refund(limit_id, paid - cost)
+    call('HSET', keys.limit(limit_id), 'refund', math.ceil(surplus))
+  end
+  wait_lists.shift(
+    job.queue,
+    job.priority,
+    ids.throttled_subqueue(ids.parse_subqueue(job.subqueue), limit_id),
+    -surplus
+  )
+  job.costs[limit_id] = cost
+  jobs.save(job)
+end
