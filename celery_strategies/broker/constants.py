@@ -141,5 +141,3 @@ PURGE_BATCH_SIZE = 250
 CLUSTER_SCHEMES = {"redis-cluster": False, "valkey-cluster": False, "rediss-cluster": True}
 #: The concurrency header that lifts a tenant's plan.
 DEFAULT_PLAN = "default"
-#: For how long the last place in a tenant's overall limit waits for the queue whose turn it is.
-KEEP_PLACE_MS = 10_000

@@ -82,8 +82,6 @@ class LongJobSimulation(Simulation):
         if competition and not gives_way:
             # A message that the call classifies may lift a limit behind which it has just left an urgent job.
             self.plans.read()
-            self.read_deferred()
-            self.model.deferred = {each for each in self.model.deferred if each.queue != queue}
             self.read_head_starts()
             held_back, self.model.held_back = self.model.held_back, set()
             self.preemption.check(

@@ -98,6 +98,8 @@ class Job:
     acquired: set[LimitId] = field(default_factory=set)
     #: For limits with costs: what the job's start has paid.
     charged: dict[LimitId, float] = field(default_factory=dict)
+    #: The same, as settled since. It outlasts a yield.
+    paid: dict[LimitId, float] = field(default_factory=dict)
     #: For a debounced job: the number of its last call, when it may start, and the latest such time.
     last_call: int = 0
     debounced_until: float = 0
@@ -169,8 +171,6 @@ class Model:
         #: The plan of each tenant. The model does not know when jobs are classified, so the simulation reads
         #: these from Redis and checks them.
         self.plans: dict[str, LimitRule] = {}
-        #: The overall limits, each with a queue that will be offered its last place soon.
-        self.deferred: set[LimitId] = set()
         self._numbers = itertools.count(1)
         self._holders: dict[str, Job] = {}
         #: The revoked ids that Redis remembers apart from any record.
@@ -335,10 +335,23 @@ class Model:
     def charge(self, limit: LimitId, cost: float) -> None:
         rule, state = self.get_rule(limit), self.limits[limit]
         if rule and rule.interval_ms:
+            is_in_debt = not self.has_capacity(limit)
             start = max(self.now - RATE_TOLERANCE_MS, self._get_next_start(limit, rule))
             state.next_start = start + cost * rule.interval_ms
-            if cost != 1:
+            if cost != 1 or is_in_debt:
                 state.debt = math.ceil((state.next_start - self.now) / rule.interval_ms) + 1
+
+    def settle_cost(self, job: Job, limit: LimitId, cost: float) -> None:
+        """Charge or refund the difference to what a job has paid."""
+        rule, paid = self.get_rule(limit), job.paid.get(limit)
+        if rule and rule.interval_ms and paid is not None:
+            job.paid[limit], state = cost, self.limits[limit]
+            if cost > paid:
+                self.charge(limit, cost - paid)
+            elif cost < paid:
+                state.next_start = (
+                    self._get_next_start(limit, rule) - (paid - cost) * rule.interval_ms
+                )
 
     def has_capacity(self, limit: LimitId, *, ignores_rate: bool = False) -> bool:
         if max(self.limits[limit].paused_until, self.limits[limit].backoff_until) > self.now:
@@ -360,17 +373,6 @@ class Model:
         if rule.percent:
             return max(1, rule.percent * slots // 100) - running
         return math.inf if rule.concurrency is None else rule.concurrency - running
-
-    def is_deferred(self, job: Job) -> bool:
-        """Return whether the last place of a job's tenant may be on offer to another queue."""
-        limit = LimitId("overall", job.queue, job.tenant)
-        return limit in self.deferred and self.is_last_place(job)
-
-    def is_last_place(self, job: Job) -> bool:
-        """Return whether a job's start may leave its tenant's overall limit without capacity."""
-        limit = LimitId("overall", job.queue, job.tenant)
-        rule = self.get_rule(limit)
-        return bool(rule and (rule.interval_ms or self.get_room(limit) == 1))
 
     def is_restricted(self, job: Job) -> bool:
         """Return whether an operator has paused a running job's tenant, or allows it fewer jobs than it runs."""
@@ -453,7 +455,6 @@ class Model:
             if not any(self.is_behind(job, other) for other in jobs)
             and not self.is_stopped(job)
             and job.name not in self.held_back
-            and not self.is_deferred(job)
             and all(map(self.has_capacity, self.get_fetch_limits(job)))
         ]
         highest = min((job.priority for job in runnable), default=0)

@@ -6,14 +6,14 @@ import itertools
 import json
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from functools import partial
 from random import Random
 from typing import Any
 
-from celery_strategies.broker.constants import KEEP_PLACE_MS, SEQUENCE_HEADER, UNIQUE_FIELD
+from celery_strategies.broker.constants import SEQUENCE_HEADER, UNIQUE_FIELD
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     DeliveryTag,
@@ -131,7 +131,6 @@ class Simulation:
         self.seen_weights = defaultdict[tuple[str, str | None], set[float]](set)
         #: The queues that have ignored the weights in messages at some time.
         self._unweighted: set[str] = set()
-        self._has_throttled = False
         #: Whether callers die before they have emptied the outbox.
         self.caller_dies = False
         store.before_return = self._before_return
@@ -239,9 +238,6 @@ class Simulation:
 
         self.read_head_starts(job)
         self.plans.read()
-        self.read_deferred(timers)
-        if job:
-            model.deferred.discard(LimitId("overall", job.queue, job.tenant))
         self._excuse_passed_jobs(job, plans)
         queues = model.order_queues(
             worker.strategy,
@@ -304,10 +300,6 @@ class Simulation:
         model, execute = self.model, self.store.connection.execute
         waiting = [job for job in model.select(State.QUEUED) if job.throttled_by]
         model.held_back = set()
-        self._has_throttled |= bool(waiting)
-        for job in model.select(State.QUEUED) if self._has_throttled else ():
-            if job.tenant and job is not fetched and self._has_saved_place(job):
-                model.held_back.add(job.name)
         for limit in {job.throttled_by for job in waiting if job.throttled_by}:
             until = float(execute("HGET", self.store.keys.limit(limit), "head_start") or 0)
             assert until <= model.now + MAX_HEAD_START_MS, f"{limit} stands idle for too long"
@@ -330,32 +322,15 @@ class Simulation:
                 }
 
     def _excuse_passed_jobs(self, fetched: Job | None, plans: dict[str, LimitRule]) -> None:
-        """Note the jobs that a fetch may have passed before it found a new plan, or the queue with their last place."""
+        """Note the jobs that a fetch may have passed before it found a new plan."""
         model = self.model
         for job in model.select(State.QUEUED):
             if not job.tenant or (fetched and _get_subqueue(job) == _get_subqueue(fetched)):
                 continue
-            is_rival = fetched and fetched.tenant == job.tenant and fetched.queue != job.queue
             has_new_plan = plans.get(job.tenant) != model.plans.get(job.tenant)
             has_new_plan |= job.tenant in self.plans.unsettled
-            if (has_new_plan and len(self.queues) > 1) or (is_rival and model.is_last_place(job)):
+            if has_new_plan and len(self.queues) > 1:
                 model.held_back.add(job.name)
-
-    def read_deferred(self, earlier: Iterable[tuple[str, bytes, float]] = ()) -> None:
-        """Tell the model which queues have a timer for an overall limit. It does not know whose turn it is."""
-        self.model.deferred = {
-            LimitId.parse(limit.decode())._replace(queue=queue)
-            for queue, limit, due_ms in self._read_timers().union(earlier)
-            if limit.startswith(b"overall:") and due_ms <= self.model.now + KEEP_PLACE_MS
-        }
-
-    def _has_saved_place(self, job: Job) -> bool:
-        """Return whether a job's tenant keeps its last place for a job that lags on a task limit."""
-        limits = (each for each in self.model.get_fetch_limits(job) if each.name == job.tenant)
-        return any(
-            float(self.store.connection.execute("HGET", key, "saved_until") or 0) > self.model.now
-            for key in map(self.store.keys.limit, filter(self.model.get_rule, limits))
-        )
 
     def _read_timers(self) -> set[tuple[str, bytes, float]]:
         """Return the queue, the limit and the due time of each timer."""
@@ -458,6 +433,15 @@ class Simulation:
             self.model.get_holders().setdefault(job.claim.key, job)
         self.model.requeue_front(job)
 
+    def settle_cost(self, delivery: Delivery, cost: float) -> None:
+        """Correct the cost of a running job at each of its limits that has one."""
+        job = delivery.job
+        self.log("settle", job, cost)
+        for limit in (each for each in job.limits if each.cost is not None):
+            self.store.loses_next_reply = self.random.random() < 0.3
+            self.store.settle_costs(delivery.reservation.tag, {limit.name: cost})
+            self.model.settle_cost(job, LimitId.for_task(limit.name), cost)
+
     def _admit_suspect(self, worker: Worker, delivery: Delivery) -> bool:
         if not self.max_deliveries or not delivery.job.crashes:
             return True
@@ -497,6 +481,7 @@ class Simulation:
                 assert model.has_capacity(limit), f"{job} exceeds {limit}"
                 model.acquire(job, limit, costs[limit])
             job.throttled_by = job.throttled_by or needed[0]
+            job.paid = {limit: cost for limit, cost in costs.items() if cost is not None}
             return True
         snapshot = self.store.take_snapshot()
         self._read_default_rules(snapshot)
@@ -571,7 +556,7 @@ class Simulation:
         delivery, eta = worker.deliveries[slot], self.model.now + delay_ms
         job = delivery.job
         retry = replace(job, name=f"{job.name}r", eta=eta, is_retry=True, crashes=0, acquired=set())
-        retry.charged = {}
+        retry.charged, retry.paid = {}, {}
         retry.retried_in = delivery.reservation.sequence_id
         self.publish(retry)
         if retry.retried_in:
@@ -796,7 +781,6 @@ class Simulation:
         self._read_default_rules(snapshot)
         self.read_head_starts()
         self.plans.check(snapshot)
-        self.read_deferred()
         self._check_wakeups(snapshot)
         self._check_loads(snapshot)
         self._check_backlog(snapshot)

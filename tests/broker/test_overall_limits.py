@@ -60,27 +60,22 @@ def test_a_percentage_holds_for_the_workers_with_tenants_and_for_each_queue(flee
     assert fleet.fetch(5, "jobs mail") == "a1 a2 a10 a11 ."
 
 
-@pytest.mark.parametrize("queues", [QUEUES, [" ".join(QUEUES)] * 2], ids=["dedicated", "ranked"])
-def test_the_queues_of_a_tenant_at_its_limit_take_turns(fleet, queues):
+def test_the_queues_of_a_tenant_at_its_limit_follow_the_strategy(fleet):
     fill(fleet, LimitRule(1))
-    slots, starts = [fleet.slot(each) for each in queues], Counter[str]()
-    while starts.total() < 9:
-        for slot in slots:
-            if slot.fetch():
-                starts[slot.held.queue] += 1
-    assert min(starts[queue] for queue in QUEUES) >= 2
+    slot, starts = fleet.slot(" ".join(QUEUES), "least_busy"), Counter[str]()
+    for _ in range(9):
+        assert slot.fetch()
+        assert fetch_each(fleet) == ". . ."
+        starts[slot.held.queue] += 1
+    assert starts == dict.fromkeys(QUEUES, 3)
 
 
-def test_a_queue_without_a_free_slot_keeps_a_place_for_ten_seconds(fleet, clock):
+@pytest.mark.parametrize("queue", ["jobs", "mail"])
+def test_a_tenant_keeps_no_place_from_its_own_backlog(fleet, queue):
     fill(fleet, LimitRule(1))
-    assert [fleet.fetch(), fleet.fetch(1, "mail")] == ["a1", "."]
-    assert fleet.slots["a1"].fetch() is None
-    clock.advance(9)
-    fleet.store.promote_scheduled(["jobs"])
-    assert fleet.fetch() == "."
-    clock.advance(1.1)
-    fleet.store.promote_scheduled(["jobs"])
-    assert fleet.fetch() == "a2"
+    assert fetch_each(fleet) == "a1 . ."
+    fleet.ack("a1")
+    assert fleet.fetch(1, queue) != "."
 
 
 @pytest.mark.parametrize("queue", [None, "jobs"])

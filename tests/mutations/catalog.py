@@ -91,16 +91,16 @@ MUTATIONS = {
     "plan-reaches-no-other-queue": Mutation(
         "broker/lua/limits/_plans.lua", "require('queues').announce_tenant_rules()"
     ),
-    "last-place-is-offered-once": Mutation(
-        "broker/lua/limits/_overall_limits.lua",
-        "queues.set_timer(rivals[i].queue, limit_id, until_ms)",
+    "refund-is-repeated": Mutation(
+        "broker/lua/limits/settle_cost.lua", "job.costs[limit_id] = cost"
     ),
     "paused-tenant-keeps-its-slots": Mutation(
         "broker/lua/fair_share/checkpoint.lua", "state.is_paused or "
     ),
-    "resume-everywhere-unblocks-nobody": Mutation(
-        "broker/lua/limits/_overall_limits.lua",
-        "wait_lists.unblock_next(limit_id, queue)",
+    "overall-limit-ignores-queue-options": Mutation(
+        "broker/lua/limits/_limits.lua",
+        "blocked_queues[1] and ids.parse_limit(limit_id) == 'overall'",
+        "false",
     ),
     "unstarted-job-uses-rate": Mutation(
         "broker/lua/core/_settlement.lua",

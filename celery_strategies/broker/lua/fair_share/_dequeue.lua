@@ -56,14 +56,14 @@ local function check_limits(queue, limit_ids, options)
 end
 
 -- Make fetches skip a subqueue, and put it on the wait list of an exhausted limit. On its own task limit's list, it
--- regains its position. A throttled subqueue leaves its tenant's unblocked set, and its task limit is marked as
--- changed; for a main subqueue, the tenant becomes BLOCKED.
+-- regains its position, and on its tenant's it precedes the main subqueue. A throttled subqueue leaves its tenant's
+-- unblocked set, and its task limit is marked as changed; for a main subqueue, the tenant becomes BLOCKED.
 local function block(queue, priority, subqueue, limit_id)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   if limit_id == throttled_by then
     wait_lists.put_back(queue, priority, subqueue)
   else
-    wait_lists.add(limit_id, queue, priority, subqueue, clock.precise_ms)
+    wait_lists.add(limit_id, queue, priority, subqueue, clock.precise_ms - (throttled_by and clock.DAY_MS or 0))
   end
   if throttled_by then
     call('ZREM', keys.unblocked(queue, priority, tenant), subqueue)
@@ -128,19 +128,10 @@ local function check_turn(turn, options, only_looks)
   end
   local _, throttled_by = ids.parse_subqueue(subqueue)
   local limit_ids = queues.get_tenant_limits(queue, tenant, options)
-  if unblocked then
-    limits.free_place(limit_ids)
-  end
   if throttled_by then
     table.insert(limit_ids, 1, throttled_by)
   end
   local states, exhausted = check_limits(queue, limit_ids, options)
-  local overall = states and priority ~= '0' and ids.overall_limit(tenant)
-  if overall and states[overall] and states[overall].is_last_place then
-    -- While that place is on offer to another queue, a more urgent job of this one stays blocked.
-    local _, first_priority = wait_lists.get_first(overall, queue)
-    exhausted = first_priority and first_priority < tonumber(priority) and overall
-  end
   if exhausted or not only_looks then
     for _, limit_id in ipairs(limit_ids) do
       limits.mark_changed(limit_id) -- Whether or not this job starts, the next waiter may have to be unblocked.
@@ -149,15 +140,14 @@ local function check_turn(turn, options, only_looks)
   if exhausted then
     -- Unblocked subqueues go first, because other tenants wait behind them for their task limits.
     block(queue, priority, unblocked or subqueue, exhausted)
-    if exhausted == throttled_by and tenant ~= ids.NO_TENANT and wait_lists.is_lagging(queue, priority, subqueue) then
-      limits.save_place(queue, unpack(limit_ids))
+    if throttled_by and tenant ~= ids.NO_TENANT and wait_lists.is_lagging(queue, priority, subqueue) then
+      limits.keep_place(throttled_by, queue, exhausted)
     end
   elseif not throttled_by and subqueues.is_sequence_blocked(queue, priority, tenant, options) then
     fair_share.block(queue, priority, tenant)
   else
     return subqueue, states
   end
-  limits.release_kept(queue, limit_ids, exhausted)
 end
 
 -- Pop the next job of the tenant whose turn it is, unless check_turn() blocks it. Returns a partial reservation, the

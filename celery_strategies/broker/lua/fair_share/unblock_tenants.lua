@@ -34,7 +34,7 @@ end
 -- returned, marks the limit as changed.
 local function review_throttled(subqueue, tenant, limit_id)
   if not call('ZSCORE', keys.unblocked(queue, priority, tenant), subqueue) then
-    wait_lists.add(limit_id, queue, priority, subqueue, wait_lists.get_position(queue, priority, subqueue))
+    wait_lists.put_back(queue, priority, subqueue)
     limits.mark_changed(limit_id)
   end
 end

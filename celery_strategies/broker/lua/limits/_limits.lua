@@ -3,14 +3,16 @@
 -- A subqueue whose limit has no capacity is blocked, and joins the limit's wait list in its queue. When the limit has
 -- capacity again, the first waiter of each queue is unblocked. Nothing is reserved for a waiter, so a worker that dies
 -- before fetching holds up no other worker.
-local call = require('commands').call
 local clock = require('clock')
+local commands = require('commands')
 local fair_share = require('fair_share')
 local ids = require('ids')
 local keys = require('keys')
 local queues = require('queues')
 local running = require('running')
 local wait_lists = require_lazily('wait_lists')
+
+local call = commands.call
 
 local limits = {}
 
@@ -20,36 +22,25 @@ local RATE_TOLERANCE_MS = 100
 local MAX_DEBT_MS = 3650 * clock.DAY_MS
 -- For how long a keyed limit's hash outlasts its rate or pause, so that a key in steady use keeps its total cost.
 local IDLE_GRACE_MS = 30000
+-- For how long a free place is kept, and for how long none is after one was kept in vain. See keep_place().
+local KEEP_MS, KEEP_AGAIN_MS = 10000, 120000
+-- Those that review_expiry() needs come first.
 local STATE_FIELDS = {
-  'concurrency',
-  'interval_ms',
-  'burst',
   'override',
-  'workers',
+  'total_cost',
   'next_start',
   'paused_until',
   'held_until',
   'backoff_until',
+  'interval_ms',
+  'burst',
+  'concurrency',
+  'percent',
+  'workers',
   'debt',
   'head_start',
-  'percent',
-  'total_cost',
   'kept_for',
   'kept_until',
-  'saved_until',
-}
-local EXPIRY_FIELDS = {
-  'override',
-  'subqueues',
-  'total_cost',
-  'next_start',
-  'paused_until',
-  'held_until',
-  'backoff_until',
-  'interval_ms',
-  'burst',
-  'kept_until',
-  'saved_until',
 }
 
 -- Note that a limit's capacity may have changed, so that unblock_changed() re-evaluates its waiters.
@@ -80,15 +71,14 @@ end
 --   interval_ms, burst, next_start (the theoretical arrival time of GCRA), is_backing_off, override ('1' or false)
 --   is_paused     whether a pause is in the way
 --   is_imposed    whether the rule is an operator's
---   concurrency, percent, is_last_place, kept_for, kept_until  see _overall_limits.lua
+--   concurrency, percent, is_last_place, kept_for, kept_until  see narrow()
 -- A limit without a stored rule takes the rule from the options. An overall limit needs those of the job's queue.
 function limits.get_state(limit_id, options)
   local _, queue, tenant = ids.parse_limit(limit_id)
   options = options or queue and queues.get_options(queue) or {}
   local stored = call('HMGET', keys.limit(limit_id), unpack(STATE_FIELDS))
-  local concurrency, interval_ms, burst, override, workers, next_start = unpack(stored)
-  local paused_until, held_until, backoff_until, debt, head_start, percent, total_cost = unpack(stored, 7)
-  local rule, kept_for, kept_until, saved_until = {}, unpack(stored, 14)
+  local override, total_cost, next_start, paused_until, held_until, backoff_until, interval_ms, burst = unpack(stored)
+  local rule, concurrency, percent, workers, debt, head_start, kept_for, kept_until = {}, unpack(stored, 9)
   concurrency, interval_ms, burst = tonumber(concurrency), tonumber(interval_ms), tonumber(burst)
   if not concurrency and not percent and not interval_ms then
     rule = get_configured_rule(options, queue, tenant) or {}
@@ -109,13 +99,10 @@ function limits.get_state(limit_id, options)
   backoff_until = tonumber(backoff_until) or 0
   next_start = math.max(next_start, backoff_until > 0 and backoff_until + interval_ms * (burst - 1) or 0)
   local resumes_at = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0, backoff_until)
-  local kept_ms = (tonumber(kept_until) or 0) - now
+  local kept_ms = (tonumber(kept_until) or now + KEEP_MS) - now -- It is stored once the place is free.
   local available_at = math.max(next_start - interval_ms * (burst - 1), resumes_at)
   local excess = concurrency and running.count(limit_id) - concurrency
   local saturated = excess and excess >= 0
-  if saved_until and excess == -1 and saved_until - now <= constants.KEEP_PLACE_MS then
-    available_at = math.max(available_at, saved_until)
-  end
   return {
     has_capacity = not saturated and available_at <= now,
     is_blocked = saturated or resumes_at > now,
@@ -135,24 +122,30 @@ function limits.get_state(limit_id, options)
     is_imposed = override or rule.override,
     concurrency = concurrency,
     percent = tonumber(percent),
-    is_last_place = excess == -1 or tenant and interval_ms > 0,
-    kept_for = kept_ms > 0 and kept_ms <= constants.KEEP_PLACE_MS and kept_for,
+    is_last_place = excess == -1,
+    kept_for = kept_ms > 0 and kept_ms <= KEEP_MS and kept_for,
     kept_until = now + kept_ms,
   }
 end
 
--- Return a result of get_state() without capacity if the limit's last place is kept for another queue.
-function limits.exclude_kept(state, queue)
-  local is_kept = state.has_capacity and state.is_last_place and (state.kept_for or queue) ~= queue
-  return is_kept and setmetatable({ has_capacity = false, available_at = state.kept_until }, { __index = state })
-    or state
+-- Return a result of get_state() as it applies in a queue. A limit's last place may be kept for another queue. An
+-- overall percentage also holds for the queue's own slots, or a tenant could fill the workers that serve only this one.
+local function narrow(state, limit_id, queue)
+  local scope, _, tenant = ids.parse_limit(limit_id)
+  local percent = scope == 'overall' and not state.is_exceeded and state.percent
+  local share = percent and require('slots').get_concurrency(queue, percent)
+  local excess = share and share < state.concurrency and running.count(ids.tenant_limit(queue, tenant)) - share
+  if excess and excess >= 0 then
+    return setmetatable({ has_capacity = false, saturated = true, is_exceeded = excess > 0 }, { __index = state })
+  elseif state.has_capacity and state.is_last_place and (state.kept_for or queue) ~= queue then
+    return setmetatable({ has_capacity = false, is_kept = true, available_at = state.kept_until }, { __index = state })
+  end
+  return state
 end
 
 -- Return the state of a limit for a job of a queue with these options.
 function limits.get_state_in(queue, limit_id, options)
-  local state, scope, _, tenant = limits.get_state(limit_id, options), ids.parse_limit(limit_id)
-  return scope == 'overall' and require('overall_limits').narrow(state, queue, tenant)
-    or limits.exclude_kept(state, queue)
+  return narrow(limits.get_state(limit_id, options), limit_id, queue)
 end
 
 -- Use up `cost` units of a limit's rate, and mark the limit as changed. Unless it is overridden, renew its expiry.
@@ -163,7 +156,7 @@ function limits.charge(limit_id, state, cost)
   local next_start = math.max(now - RATE_TOLERANCE_MS, state.next_start) + cost * state.interval_ms
   if state.interval_ms > 0 then
     call('HSET', key, 'next_start', next_start)
-    if cost ~= 1 then
+    if cost ~= 1 or not state.has_capacity then
       call('HSET', key, 'debt', math.ceil((next_start - now) / state.interval_ms) + 1)
     end
   end
@@ -223,34 +216,18 @@ function limits.release(limit_id, reservation, refund)
   end
 end
 
--- Keep the last place of each limit that a lagging job needs, for a while: that of its task from other queues, and that
--- of its tenant from the tenant's backlog. Otherwise they might never have capacity when the job's queue has a slot.
-function limits.save_place(queue, task_limit, ...)
-  local state, until_ms = limits.get_state(task_limit), clock.now_ms + constants.KEEP_PLACE_MS
-  if state.saturated and not state.kept_for then
-    call('HSET', keys.limit(task_limit), 'kept_for', queue, 'kept_until', until_ms)
-  end
-  for _, limit_id in ipairs(not state.is_halted and state.available_at < until_ms and { ... } or {}) do
-    call('HSET', keys.limit(limit_id), 'saved_until', until_ms)
-  end
-end
-
--- Stop keeping the last place of some limits for a queue, whose job must wait for something else than these.
-function limits.release_kept(queue, limit_ids, exhausted)
-  for _, limit_id in ipairs(limit_ids) do
-    if limit_id ~= exhausted and call('HGET', keys.limit(limit_id), 'kept_for') == queue then
-      call('HDEL', keys.limit(limit_id), 'kept_for', 'kept_until')
-      limits.mark_changed(limit_id)
-    end
-  end
-end
-
--- Undo save_place(), because a task limit has unblocked a job of the tenant.
-function limits.free_place(limit_ids)
-  for _, limit_id in ipairs(limit_ids) do
-    if call('HDEL', keys.limit(limit_id), 'saved_until') == 1 then
-      limits.mark_changed(limit_id)
-    end
+-- Help a lagging job that a fetch has had to block, because the limit `exhausted` has no capacity.
+-- If that is its task limit, keep the next free place for the job's queue. Otherwise other tenants, whose queues have
+-- free slots, would take every place. If it is its tenant's limit, the task's rate waits while that loses nothing.
+function limits.keep_place(limit_id, queue, exhausted)
+  local key, state = keys.limit(limit_id), limits.get_state(limit_id)
+  local was_in_vain = math.abs(clock.now_ms - (call('HGET', key, 'kept_until') or 0)) < KEEP_AGAIN_MS
+  if exhausted ~= limit_id then
+    call('HSET', key, 'head_start', 0)
+    call('HDEL', key, 'kept_for')
+  elseif state.saturated and not state.kept_for and not was_in_vain then
+    call('HSET', key, 'kept_for', queue)
+    call('HDEL', key, 'kept_until')
   end
 end
 
@@ -266,26 +243,26 @@ end
 -- waiters has its workers woken at once, when there is capacity.
 local function unblock_waiters(limit_id)
   local blocked_queues = call('SMEMBERS', keys.blocked_queues(limit_id))
-  local scope, _, tenant = ids.parse_limit(limit_id)
-  if #blocked_queues == 0 then
-    return
-  elseif scope == 'overall' then
-    return require('overall_limits').unblock_waiters(limit_id, tenant, blocked_queues)
-  end
-  local state = limits.get_state(limit_id)
+  -- The rule of an overall limit depends on the options of each queue, which are usually equal.
+  local is_overall = blocked_queues[1] and ids.parse_limit(limit_id) == 'overall'
+  local all_options, states = is_overall and call('HMGET', keys.queues, unpack(blocked_queues)) or {}, {}
   local head_start, first_queue
-  if state.has_capacity then
-    head_start, first_queue = wait_lists.give_head_start(limit_id, state, blocked_queues)
-  end
-  for _, queue in ipairs(blocked_queues) do
-    local own = limits.exclude_kept(state, queue)
-    if own.has_capacity and (not head_start or queue == first_queue) then
-      -- Loads apply only to a limit with a concurrency: for a mere rate, `saturated` is nil. Costs go first.
-      if not wait_lists.unblock_next(limit_id, queue, state.saturated == false and not state.has_costs) then
+  for i, queue in ipairs(blocked_queues) do
+    local options = all_options[i] or false
+    states[options] = states[options] or limits.get_state(limit_id, commands.decode(options, keys.queues))
+    if i == 1 and states[options].has_capacity then
+      head_start, first_queue = wait_lists.give_head_start(limit_id, states[options], blocked_queues)
+    end
+    local state = narrow(states[options], limit_id, queue)
+    if state.has_capacity and (not head_start or queue == first_queue) then
+      if not wait_lists.unblock_next(limit_id, queue, state) then
         queues.wake_worker(queue) -- The whole queue was blocked.
       end
     elseif not state.saturated then
-      queues.set_timer(queue, limit_id, head_start or own.available_at)
+      queues.set_timer(queue, limit_id, head_start or state.available_at)
+    end
+    if state.is_kept then
+      call('HSETNX', keys.limit(limit_id), 'kept_until', state.kept_until)
     end
   end
 end
@@ -311,9 +288,8 @@ local function review_expiry(limit_id)
   if not ids.is_keyed_limit(limit_id) or call('EXISTS', key) == 0 then
     return
   end
-  local stored = call('HMGET', key, unpack(EXPIRY_FIELDS))
-  local override, subqueues, total_cost, next_start, paused_until, held_until, backoff_until = unpack(stored)
-  local interval_ms, burst, kept_until, saved_until = unpack(stored, 8)
+  local subqueues, override, total_cost, next_start, paused_until, held_until, backoff_until, interval_ms, burst =
+    unpack(call('HMGET', key, 'subqueues', unpack(STATE_FIELDS, 1, 8)))
   if override or limits.is_paused_by_operator(limit_id, (tonumber(paused_until) or 0) - clock.now_ms) then
     return
   end
@@ -322,8 +298,7 @@ local function review_expiry(limit_id)
   local now = clock.now_ms
   local rate_ms = math.min(math.max(tonumber(next_start) or 0, after_backoff) + RATE_TOLERANCE_MS - now, MAX_DEBT_MS)
   local pause_ms = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0) - now
-  local place_ms = math.max(tonumber(kept_until) or 0, tonumber(saved_until) or 0) - now
-  local needed_ms = math.ceil(math.max(0, rate_ms, pause_ms, place_ms))
+  local needed_ms = math.ceil(math.max(0, rate_ms, pause_ms))
   if subqueues or ids.parse_limit(limit_id) == 'task' and running.count(limit_id) > 0 then
     call('PEXPIRE', key, needed_ms + clock.DAY_MS)
   elseif needed_ms > 0 or total_cost then

@@ -3,6 +3,8 @@
 -- A tenant limit's wait list is in order of arrival. A task limit goes to the waiter that has had the least of it for
 -- its weight: the fewest calls or units of a rate, or the fewest slots of a concurrency. As in _fair_share.lua, that is
 -- measured in virtual time. The limit has one for each priority, which its wait lists in all queues share.
+-- A tenant that waits in several queues has a position in each. Every new one follows the tenant's latest, so together
+-- they come up as often as a single one would.
 --
 -- An unblocked waiter still needs a slot, and the limit does not stand idle until it has one. A waiter therefore *lags*
 -- if the virtual time has passed its position. It then does not wait for its tenant's turn.
@@ -43,9 +45,22 @@ local function position_field(priority, subqueue)
   return 'position:' .. ids.waiter(priority, subqueue)
 end
 
+-- Return the field of a task limit's hash that names the queue with a tenant's latest position.
+local function latest_field(priority, tenant)
+  return 'latest:' .. priority .. ':' .. tenant
+end
+
 -- Return the virtual time of a task limit in a priority.
 local function get_time(limit_id, priority)
   return tonumber(call('HGET', keys.limit(limit_id), 'time:' .. priority)) or 0
+end
+
+-- Set a field of a task limit's hash, which may have expired.
+local function set_field(limit_id, field, value)
+  local key = keys.limit(limit_id)
+  if call('HSET', key, field, value) == 1 and call('HLEN', key) == 1 then
+    call('PEXPIRE', key, clock.DAY_MS)
+  end
 end
 
 -- Add a subqueue to a limit's wait list, or move it, at a position within its priority. Also adds the queue to the
@@ -55,45 +70,48 @@ function wait_lists.add(limit_id, queue, priority, subqueue, position)
   call('SADD', keys.blocked_queues(limit_id), queue)
 end
 
--- Return a throttled subqueue's virtual finish time on the wait list of its task limit, or 0 if none is stored.
-function wait_lists.get_position(queue, priority, subqueue)
-  return tonumber(call('HGET', keys.state(queue), position_field(priority, subqueue))) or 0
+-- Return a throttled subqueue's virtual finish time on the wait list of its task limit, or nil if none is stored.
+local function get_position(queue, priority, subqueue)
+  return tonumber(call('HGET', keys.state(queue), position_field(priority, subqueue)))
 end
 
--- Put a throttled subqueue on its task limit's wait list, one stride after the list's virtual time. One that was
--- passed over may make up some turns.
-function wait_lists.join(queue, priority, subqueue)
-  local tenant, limit_id = ids.parse_subqueue(subqueue)
-  local virtual_time = get_time(limit_id, priority)
-  -- The fraction breaks ties in order of arrival, and a subqueue keeps it from one job to the next.
-  local previous = tonumber(call('HGET', keys.state(queue), position_field(priority, subqueue)))
-  local tie_breaker = previous and previous % 1 or math.min(call('ZCARD', keys.wait_list(queue, limit_id)), 7) / 8
-  local step = get_step(queue, priority, tenant, limit_id)
-  local lag = virtual_time - math.floor(previous or virtual_time)
-  local credit = lag > 0 and math.min(lag, constants.CATCH_UP_TURNS * math.max(1, running.count(limit_id)) * step) or 0
-  local position = virtual_time - credit + step + tie_breaker
+-- Store a throttled subqueue's position, and put it there on its task limit's wait list.
+local function set_position(limit_id, queue, priority, subqueue, position)
   call('HSET', keys.state(queue), position_field(priority, subqueue), position)
   wait_lists.add(limit_id, queue, priority, subqueue, position)
 end
 
--- Put an unblocked subqueue back at its position, because others have used up its task limit before its turn came.
+-- Put a throttled subqueue on its task limit's wait list, one stride after the list's virtual time, or after its
+-- tenant's latest position. A tenant that was passed over, or has been refunded, may make up some turns.
+function wait_lists.join(queue, priority, subqueue)
+  local tenant, limit_id = ids.parse_subqueue(subqueue)
+  local virtual_time, field = get_time(limit_id, priority), latest_field(priority, tenant)
+  local latest_queue, refund = unpack(call('HMGET', keys.limit(limit_id), field, 'refund'))
+  -- The fraction breaks ties in order of arrival, and a subqueue keeps it from one job to the next.
+  local previous = get_position(queue, priority, subqueue)
+  local tie_breaker = previous and previous % 1 or math.min(call('ZCARD', keys.wait_list(queue, limit_id)), 7) / 8
+  if latest_queue ~= queue then
+    previous = latest_queue and get_position(latest_queue, priority, subqueue) or previous
+    set_field(limit_id, field, queue)
+  end
+  local step, lag = get_step(queue, priority, tenant, limit_id), virtual_time - math.floor(previous or virtual_time)
+  local turns = lag > 0 and constants.CATCH_UP_TURNS * math.max(1, running.count(limit_id), tonumber(refund) or 0) or 0
+  set_position(limit_id, queue, priority, subqueue, virtual_time - math.min(lag, turns * step) + step + tie_breaker)
+end
+
+-- Put a throttled subqueue back at its position, as when others have used up its task limit before its turn came.
 function wait_lists.put_back(queue, priority, subqueue)
   local _, limit_id = ids.parse_subqueue(subqueue)
-  wait_lists.add(limit_id, queue, priority, subqueue, wait_lists.get_position(queue, priority, subqueue))
+  wait_lists.add(limit_id, queue, priority, subqueue, get_position(queue, priority, subqueue) or 0)
 end
 
 -- Advance the virtual time of a task limit's wait list to the position of the throttled subqueue just served. The time
 -- never goes back.
 function wait_lists.advance_time(queue, priority, subqueue)
   local _, limit_id = ids.parse_subqueue(subqueue)
-  local key, field = keys.limit(limit_id), 'time:' .. priority
-  local position = math.floor(wait_lists.get_position(queue, priority, subqueue))
+  local position = math.floor(get_position(queue, priority, subqueue) or 0)
   if position > get_time(limit_id, priority) then
-    local is_new = call('EXISTS', key) == 0
-    call('HSET', key, field, position)
-    if is_new then
-      call('PEXPIRE', key, clock.DAY_MS)
-    end
+    set_field(limit_id, 'time:' .. priority, position)
   end
 end
 
@@ -102,11 +120,12 @@ function wait_lists.count_start(limit_id, priority)
   call('HINCRBY', keys.limit(limit_id), 'time:' .. priority, DEFAULT_STEP)
 end
 
--- Move a throttled subqueue back by the virtual time of some jobs, or forward if that is negative. Does nothing if the
--- subqueue does not exist.
+-- Move the latest position of a throttled subqueue's tenant back by the virtual time of some jobs, or forward if that
+-- is negative. Does nothing if the tenant has no position.
 function wait_lists.shift(queue, priority, subqueue, jobs)
   local tenant, limit_id = ids.parse_subqueue(subqueue)
-  local position = call('HGET', keys.state(queue), position_field(priority, subqueue))
+  queue = call('HGET', keys.limit(limit_id), latest_field(priority, tenant)) or queue
+  local position = get_position(queue, priority, subqueue)
   if position then
     position = position + math.ceil(jobs * get_step(queue, priority, tenant, limit_id))
     call('HSET', keys.state(queue), position_field(priority, subqueue), position)
@@ -123,7 +142,7 @@ end
 -- Return whether waiters behind a throttled subqueue have had its task limit, while its tenant holds none of that.
 function wait_lists.is_lagging(queue, priority, subqueue)
   local tenant, limit_id = ids.parse_subqueue(subqueue)
-  return wait_lists.get_position(queue, priority, subqueue) < get_time(limit_id, priority)
+  return (get_position(queue, priority, subqueue) or 0) < get_time(limit_id, priority)
     and running.count_tenant(limit_id, tenant) == 0
 end
 
@@ -135,9 +154,7 @@ function wait_lists.move_to_front(queue, priority, subqueue)
     local lowest = (priority - 0.5) * PRIORITY_SCALE -- Refunds can make a position negative.
     local first, score = unpack(call('ZRANGEBYSCORE', key, lowest, '+inf', 'WITHSCORES', 'LIMIT', 0, 1))
     if first ~= ids.waiter(priority, subqueue) then
-      local position = score - priority * PRIORITY_SCALE - 1
-      call('HSET', keys.state(queue), position_field(priority, subqueue), position)
-      wait_lists.add(limit_id, queue, priority, subqueue, position)
+      set_position(limit_id, queue, priority, subqueue, score - priority * PRIORITY_SCALE - 1)
     end
   end
 end
@@ -160,23 +177,33 @@ function wait_lists.remove(limit_id, queue, priority, subqueue)
   end
 end
 
--- Delete the stored position of a throttled subqueue. The caller must check that the subqueue is empty.
+-- Delete the stored position of a throttled subqueue, and any place kept for it. The subqueue must be empty.
 function wait_lists.forget_position(queue, priority, subqueue)
+  local tenant, limit_id = ids.parse_subqueue(subqueue)
+  for _, field in ipairs({ latest_field(priority, tenant), 'kept_for' }) do
+    if call('HGET', keys.limit(limit_id), field) == queue then
+      call('HDEL', keys.limit(limit_id), field)
+    end
+  end
   call('HDEL', keys.state(queue), position_field(priority, subqueue))
   fair_share.clear_lagging(queue, priority, subqueue)
 end
 
--- Return the first member of a limit's wait list whose tenant is not passed over, given its running jobs of the limit.
--- The search ends when that tenant has none, and at the end of the highest priority.
-local function select_by_load(limit_id, queue)
-  local waiters, loads, level = call('ZRANGE', keys.wait_list(queue, limit_id), '0', MAX_COMPARED - 1), {}, math.huge
-  local best = 1
+-- Return whether a limit is shared by slots. A mere rate is not, and costs go first.
+local function is_by_load(limit_id, state)
+  return state.concurrency and not state.has_costs and ids.parse_limit(limit_id) == 'task'
+end
+
+-- Return the index of the first of some waiters whose tenant is not passed over, given its running jobs of a limit. The
+-- search ends when that tenant has none, and at the end of the highest priority. `queue_names` has one for each or all.
+local function select_by_load(limit_id, waiters, queue_names)
+  local best, loads, level = 1, {}, math.huge
   for i, waiter in ipairs(waiters) do
     local priority, subqueue = ids.parse_waiter(waiter)
     if #waiters == 1 or priority ~= ids.parse_waiter(waiters[1]) then
       break
     end
-    local tenant = ids.parse_subqueue(subqueue)
+    local tenant, queue = ids.parse_subqueue(subqueue), queue_names[i] or queue_names[1]
     local count, weight = running.count_tenant(limit_id, tenant), fair_share.get_weight(queue, priority, tenant)
     loads[i], level = count / weight, math.min(level, (count + 1) / weight)
     while best < i and fair_share.is_passed_over(loads[best], level) do
@@ -186,16 +213,21 @@ local function select_by_load(limit_id, queue)
       break
     end
   end
-  return waiters[best]
+  return best
 end
 
--- Take the next subqueue off a limit's wait list, and make its tenant eligible: the first, or with `by_load` the first
--- that is not passed over. A throttled subqueue joins its tenant's unblocked set, and is served in the tenant's turn.
--- Returns false if the wait list was empty. The caller must check that the limit has capacity. Calls prune(), and
--- sets the limit's timer if waiters remain.
-function wait_lists.unblock_next(limit_id, queue, by_load)
-  local key = keys.wait_list(queue, limit_id)
-  local waiter = by_load and select_by_load(limit_id, queue) or call('ZRANGE', key, '0', '0')[1]
+-- Return the member of a limit's wait list in a queue that goes next, or nil.
+local function get_next(limit_id, queue, state)
+  local last = is_by_load(limit_id, state) and MAX_COMPARED - 1 or '0'
+  local waiters = call('ZRANGE', keys.wait_list(queue, limit_id), '0', last)
+  return waiters[select_by_load(limit_id, waiters, { queue })]
+end
+
+-- Take the next subqueue off a limit's wait list, and make its tenant eligible. A throttled subqueue joins its tenant's
+-- unblocked set, and is served in the tenant's turn. Returns false if the wait list was empty. The limit's `state` must
+-- have capacity. Calls prune(), and sets the limit's timer if waiters remain.
+function wait_lists.unblock_next(limit_id, queue, state)
+  local key, waiter = keys.wait_list(queue, limit_id), get_next(limit_id, queue, state)
   if waiter then
     call('ZREM', key, waiter)
   end
@@ -218,17 +250,22 @@ function wait_lists.unblock_next(limit_id, queue, by_load)
   return true
 end
 
--- Return the queue whose first waiter has had the least of a limit, or nil if none of those waiters has a tenant.
-local function select_queue(limit_id, blocked_queues)
-  local best, lowest, has_tenants = nil, math.huge, false
+-- Return the queue whose next waiter goes first, as if all were on one list, or nil if none of them has a tenant.
+local function select_queue(limit_id, state, blocked_queues)
+  local waiters, queue_names, scores, has_tenants = {}, {}, {}, false
   for _, queue in ipairs(blocked_queues) do
-    local waiter, score = unpack(call('ZRANGE', keys.wait_list(queue, limit_id), '0', '0', 'WITHSCORES'))
-    has_tenants = has_tenants or waiter and ids.parse_subqueue(select(2, ids.parse_waiter(waiter))) ~= ids.NO_TENANT
-    if waiter and tonumber(score) < lowest then
-      best, lowest = queue, tonumber(score)
+    local waiter, i = get_next(limit_id, queue, state), #waiters + 1
+    if waiter then
+      scores[queue] = tonumber(call('ZSCORE', keys.wait_list(queue, limit_id), waiter))
+      while i > 1 and scores[queue] < scores[queue_names[i - 1]] do
+        waiters[i], queue_names[i], i = waiters[i - 1], queue_names[i - 1], i - 1
+      end
+      waiters[i], queue_names[i] = waiter, queue
+      has_tenants = has_tenants or ids.parse_subqueue(select(2, ids.parse_waiter(waiter))) ~= ids.NO_TENANT
     end
   end
-  return has_tenants and best or nil
+  return has_tenants
+    and queue_names[is_by_load(limit_id, state) and select_by_load(limit_id, waiters, queue_names) or 1]
 end
 
 -- Let one waiter have a task limit's capacity before the others are unblocked, once for each fetch. Otherwise the
@@ -239,7 +276,7 @@ function wait_lists.give_head_start(limit_id, state, blocked_queues)
   local now, queue = clock.now_ms, nil
   local is_contested = #blocked_queues > 1 or state.has_costs
   if not state.head_start and is_contested and state.has_rule and ids.parse_limit(limit_id) == 'task' then
-    queue = select_queue(limit_id, blocked_queues)
+    queue = select_queue(limit_id, state, blocked_queues)
   end
   if not (queue or state.head_start) then
     return nil
@@ -269,12 +306,6 @@ function wait_lists.unblock_tenant(queue, priority, tenant)
     fair_share.activate(queue, priority, tenant, not score)
   end
   fair_share.mark_activated(queue)
-end
-
--- Return since when the first waiter of a tenant's limit in a queue has waited, and its priority. Nil if there is none.
-function wait_lists.get_first(limit_id, queue)
-  local score = call('ZRANGE', keys.wait_list(queue, limit_id), '0', '0', 'WITHSCORES')[2]
-  return score and score % PRIORITY_SCALE, score and math.floor(score / PRIORITY_SCALE)
 end
 
 return wait_lists
