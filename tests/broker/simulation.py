@@ -385,6 +385,7 @@ class Simulation:
         elif self._acquire_limits(worker, slot) and self._start_unique(worker, slot):
             self.log("start", job)
             delivery.started_at = now
+            self.settle_cost(delivery)
             if not job.acks_late:
                 for _ in range(self.random.randint(1, 2)):
                     assert self.send(partial(self.store.ack_early, delivery.reservation.tag))
@@ -433,14 +434,15 @@ class Simulation:
             self.model.get_holders().setdefault(job.claim.key, job)
         self.model.requeue_front(job)
 
-    def settle_cost(self, delivery: Delivery, cost: float) -> None:
-        """Correct the cost of a running job at each of its limits that has one."""
+    def settle_cost(self, delivery: Delivery) -> None:
+        """Let a running job correct its cost up to twice, at each of its limits that has one."""
         job = delivery.job
-        self.log("settle", job, cost)
         for limit in (each for each in job.limits if each.cost is not None):
-            self.store.loses_next_reply = self.random.random() < 0.3
-            self.store.settle_costs(delivery.reservation.tag, {limit.name: cost})
-            self.model.settle_cost(job, LimitId.for_task(limit.name), cost)
+            for cost in self.random.sample([0, 1.5, 5, 20], self.random.randrange(3)):
+                self.log("settle", job, cost)
+                self.store.loses_next_reply = self.random.random() < 0.3
+                self.store.settle_costs(delivery.reservation.tag, {limit.name: cost})
+                self.model.settle_cost(job, LimitId.for_task(limit.name), cost)
 
     def _admit_suspect(self, worker: Worker, delivery: Delivery) -> bool:
         if not self.max_deliveries or not delivery.job.crashes:

@@ -253,8 +253,6 @@ class RandomRun(LongJobSimulation):
         elif not delivery.started_at:
             delivery.job.is_discarded = self.chance(0.08) or delivery.job.is_revoked
             self.start(worker, slot)
-        elif any(each.cost for each in delivery.job.limits) and self.chance(0.5):
-            self.settle_cost(delivery, choice([0, 1.5, 5, 20]))
         elif delivery.job.limits and self.chance(0.2):
             self.back_off(worker, slot, choice(DELAYS_MS))
         elif self.chance(0.4):
