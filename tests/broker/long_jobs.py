@@ -81,11 +81,17 @@ class LongJobSimulation(Simulation):
         gives_way = verdict is Verdict.YIELD and not queue
         if competition and not gives_way:
             # A message that the call classifies may lift a limit behind which it has just left an urgent job.
+            # It may also impose one on the job that the call has just found.
             self.plans.read()
             self.read_head_starts()
             held_back, self.model.held_back = self.model.held_back, set()
+            has_new_plan = limits != self.model.plans
             self.preemption.check(
-                worker, slot, queue, may_miss=bool(held_back) or limits != self.model.plans
+                worker,
+                slot,
+                queue,
+                may_miss=bool(held_back) or has_new_plan,
+                may_be_needless=has_new_plan or bool(self.plans.unsettled),
             )
         # Without a verdict, a job yields because its worker shuts down.
         if self.chance(0.7 if queue else 0.2):

@@ -40,7 +40,15 @@ class PreemptionModel:
         #: By queue: when a job of each priority and tenant has last competed.
         self._competitors = defaultdict[str, dict[tuple[int, str | None], int]](dict)
 
-    def check(self, worker: Worker, slot: int, yields_for: str | None, *, may_miss: bool) -> None:
+    def check(
+        self,
+        worker: Worker,
+        slot: int,
+        yields_for: str | None,
+        *,
+        may_miss: bool,
+        may_be_needless: bool,
+    ) -> None:
         """Check the queue for which a job was told to yield, or that it need not yield unless it *may_miss* that."""
         job, now = worker.deliveries[slot].job, self._model.now
         possible, certain = self._find_preferred_queues(worker, job)
@@ -50,7 +58,9 @@ class PreemptionModel:
             for each in self._simulation.workers
         )
         if yields_for:
-            assert yields_for in possible, f"{job} yields, but nothing in {yields_for} goes first"
+            assert may_be_needless or yields_for in possible, (
+                f"{job} yields, but nothing in {yields_for} goes first"
+            )
             needs_place = yields_for == job.queue and self._fills_queue(job)
             assert needs_place or not has_free_slot, f"{job} yields beside a free slot"
             assert yields_for not in claimed, f"{job} yields, but another slot is being vacated"

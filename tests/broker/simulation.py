@@ -340,6 +340,22 @@ class Simulation:
         model, execute = self.model, self.store.connection.execute
         waiting = [job for job in model.select(State.QUEUED) if job.throttled_by]
         model.held_back = set()
+        for tenant in {job.tenant for job in model.select(State.QUEUED) if job.tenant}:
+            key = self.store.keys.limit(LimitId.for_tenant(None, tenant))
+            kept_for, until = execute("HMGET", key, "kept_for", "kept_until")
+            assert float(until or 0) <= model.now + 100, f"the place of {tenant} idles for too long"
+            # A fetch ends the hand-over to its own job.
+            queue = kept_for.decode() if float(until or 0) > model.now else None
+            if fetched and fetched.tenant == tenant and not queue:
+                queue = fetched.queue
+            model.held_back |= {
+                job.name
+                for job in model.select(State.QUEUED)
+                if job.tenant == tenant
+                and queue not in (None, job.queue)
+                and model.get_rule(limit := LimitId("overall", job.queue, tenant))
+                and model.get_room(limit) == 1
+            }
         for limit in {job.throttled_by for job in waiting if job.throttled_by}:
             until = float(execute("HGET", self.store.keys.limit(limit), "head_start") or 0)
             assert until <= model.now + MAX_HEAD_START_MS, f"{limit} stands idle for too long"

@@ -60,8 +60,9 @@ def test_a_percentage_holds_for_the_workers_with_tenants_and_for_each_queue(flee
     assert fleet.fetch(5, "jobs mail") == "a1 a2 a10 a11 ."
 
 
-def test_the_queues_of_a_tenant_at_its_limit_follow_the_strategy(fleet):
+def test_the_queues_of_a_tenant_at_its_limit_follow_the_strategy_on_a_full_worker(fleet):
     fill(fleet, LimitRule(1))
+    fleet.heartbeat("worker", queues=QUEUES, slots=0)
     slot, starts = fleet.slot(" ".join(QUEUES), "least_busy"), Counter[str]()
     for _ in range(9):
         assert slot.fetch()
@@ -70,12 +71,37 @@ def test_the_queues_of_a_tenant_at_its_limit_follow_the_strategy(fleet):
     assert starts == dict.fromkeys(QUEUES, 3)
 
 
-@pytest.mark.parametrize("queue", ["jobs", "mail"])
-def test_a_tenant_keeps_no_place_from_its_own_backlog(fleet, queue):
+@pytest.mark.parametrize("queues", [QUEUES, [" ".join(QUEUES)] * 2], ids=["dedicated", "ranked"])
+def test_the_queues_of_a_tenant_at_its_limit_take_turns_if_they_have_free_slots(fleet, queues):
+    fill(fleet, LimitRule(1))
+    slots, starts = [fleet.slot(each) for each in queues], Counter[str]()
+    while starts.total() < 9:
+        for slot in slots:
+            if slot.fetch():
+                starts[slot.held.queue] += 1
+    assert min(starts[queue] for queue in QUEUES) >= 2
+
+
+def test_a_tenant_keeps_no_place_for_a_queue_without_a_free_slot(fleet):
     fill(fleet, LimitRule(1))
     assert fetch_each(fleet) == "a1 . ."
-    fleet.ack("a1")
-    assert fleet.fetch(1, queue) != "."
+    fleet.publish("b*1 c*1 d*1", "mail")
+    assert fleet.fetch(3, "mail") == "b1 c1 d1"
+    fleet.declare(
+        WorkerInfo("worker", queues=QUEUES, slots=3),
+        *[replace(FAIR, tenant_default_limit=LimitRule(1))] * 3,
+    )
+    assert fleet.slots["a1"].fetch() == "a2"
+
+
+def test_a_free_slot_that_does_not_fetch_delays_a_tenant_once_and_briefly(fleet, clock):
+    fill(fleet, LimitRule(1))
+    assert [fleet.fetch(), fleet.fetch(1, "mail")] == ["a1", "."]
+    slot = fleet.slots["a1"]
+    assert slot.fetch() is None
+    clock.advance(0.11)
+    fleet.store.promote_scheduled(["jobs"])
+    assert [slot.fetch(), slot.fetch()] == ["a2", "a3"]
 
 
 @pytest.mark.parametrize("queue", [None, "jobs"])

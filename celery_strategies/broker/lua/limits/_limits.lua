@@ -24,6 +24,8 @@ local MAX_DEBT_MS = 3650 * clock.DAY_MS
 local IDLE_GRACE_MS = 30000
 -- For how long a free place is kept, and for how long none is after one was kept in vain. See keep_place().
 local KEEP_MS, KEEP_AGAIN_MS = 10000, 120000
+-- For how long a free slot may take to fetch. See hand_over().
+local HAND_OVER_MS = 100
 -- Those that review_expiry() needs come first.
 local STATE_FIELDS = {
   'override',
@@ -196,12 +198,29 @@ function limits.refund(limit_id, units, options)
   limits.mark_changed(limit_id)
 end
 
+-- Leave a tenant's freed place to the queue in which it has waited longest, among others in which it runs nothing and
+-- that have a free slot. Otherwise the slot that has freed it, and fetches in the same call, would always take it.
+local function hand_over(limit_id, tenant, freed_in)
+  local earliest = math.huge
+  for _, queue in ipairs(call('SMEMBERS', keys.blocked_queues(limit_id))) do
+    local waiter, since = unpack(call('ZRANGE', keys.wait_list(queue, limit_id), '0', '0', 'WITHSCORES'))
+    -- A throttled job may still have to wait for its task's limit.
+    local is_ready = queue ~= freed_in and waiter and select(2, ids.parse_waiter(waiter)) == tenant
+    local is_first = is_ready and tonumber(since) < earliest and running.count(ids.tenant_limit(queue, tenant)) == 0
+    if is_first and require('workers').has_free_slot(queue) then
+      earliest = tonumber(since)
+      call('HSET', keys.limit(limit_id), 'kept_for', queue, 'kept_until', clock.now_ms + HAND_OVER_MS)
+    end
+  end
+end
+
 -- Stop counting a job toward a limit's concurrency, and return `refund` units to its rate, if that is a number. Marks
 -- the limit as changed: finish() unblocks the waiters.
 function limits.release(limit_id, reservation, refund)
   local tenant = ids.parse_subqueue(reservation.subqueue)
   if limit_id == ids.tenant_limit(reservation.queue, tenant) then
     fair_share.end_job(reservation, not refund)
+    hand_over(ids.overall_limit(tenant), tenant, reservation.queue)
     for _, each in ipairs({ limit_id, ids.overall_limit(tenant) }) do
       if call('EXISTS', keys.blocked_queues(each)) == 1 then
         limits.mark_changed(each)
@@ -288,8 +307,9 @@ local function review_expiry(limit_id)
   if not ids.is_keyed_limit(limit_id) or call('EXISTS', key) == 0 then
     return
   end
-  local subqueues, override, total_cost, next_start, paused_until, held_until, backoff_until, interval_ms, burst =
-    unpack(call('HMGET', key, 'subqueues', unpack(STATE_FIELDS, 1, 8)))
+  local stored = call('HMGET', key, 'subqueues', 'kept_until', unpack(STATE_FIELDS, 1, 8))
+  local subqueues, kept_until, override, total_cost, next_start = unpack(stored)
+  local paused_until, held_until, backoff_until, interval_ms, burst = unpack(stored, 6)
   if override or limits.is_paused_by_operator(limit_id, (tonumber(paused_until) or 0) - clock.now_ms) then
     return
   end
@@ -297,7 +317,7 @@ local function review_expiry(limit_id)
   local after_backoff = (tonumber(backoff_until) or 0) + (tonumber(interval_ms) or 0) * ((tonumber(burst) or 1) - 1)
   local now = clock.now_ms
   local rate_ms = math.min(math.max(tonumber(next_start) or 0, after_backoff) + RATE_TOLERANCE_MS - now, MAX_DEBT_MS)
-  local pause_ms = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0) - now
+  local pause_ms = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0, tonumber(kept_until) or 0) - now
   local needed_ms = math.ceil(math.max(0, rate_ms, pause_ms))
   if subqueues or ids.parse_limit(limit_id) == 'task' and running.count(limit_id) > 0 then
     call('PEXPIRE', key, needed_ms + clock.DAY_MS)
