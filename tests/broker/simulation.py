@@ -857,7 +857,10 @@ class Simulation:
         return snapshot._replace(messages=messages)
 
     def follow_kombu_lists(self, snapshot: Snapshot) -> None:
-        """Note what a return to Kombu's list does to a job that is revoked or debounced."""
+        """Note what a return to Kombu's list does to a job that is revoked or debounced, or has paid a cost."""
+        for name, key in snapshot.messages:
+            if not key.startswith(self.store.keys.root) and key not in ("reserved", "acked"):
+                self.model.jobs[name].paid = {}
         for name in snapshot.expired:
             self._expire(self.model.jobs[name])
         for job in self.model.get_holders().values():
