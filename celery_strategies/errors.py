@@ -35,7 +35,7 @@ class UniqueKeyError(StrategiesError, ValueError):
 
 
 class CheckpointError(StrategiesError, ValueError):
-    """A job's state or progress cannot be saved, its saved state cannot be read, or its loop could skip items."""
+    """A job cannot save its state or progress, cannot or does not read its state, or has a loop that could go wrong."""
 
 
 class JobInterrupted(BaseException):

@@ -49,6 +49,7 @@ TEMPLATES = {
     "worker_ids": "worker_ids:<name>",
     "limit": "limit:<limit>",
     "blocked_queues": "blocked_queues:<limit>",
+    "last_holder": "last_holder:<limit>",
     "unique": "unique:<digest>",
     "generations": "generations:<digest>",
     "audit_log": "audit_log:<stream>",

@@ -18,7 +18,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from celery.worker import state
 
 from celery_strategies.broker.constants import AWAITED_HEADER, SEQUENCE_HEADER
-from celery_strategies.broker.models import FailureCause, LimitId, Placement, TaskLimit
+from celery_strategies.broker.models import Admission, FailureCause, LimitId, Placement, TaskLimit
 from celery_strategies.consumer.outcomes import (
     Aborted,
     Discarded,
@@ -193,19 +193,21 @@ def _acquire(delivery: TaskDelivery, limits: list[TaskLimit]) -> Throttled | Non
             limit._replace(name=f"{limit.name}[{worker_id}]") if limit.per_worker else limit
             for limit in limits
         ]
-    is_acquired = delivery.slot.call_with_retry(
+    admission = delivery.slot.call_with_retry(
         lambda store: store.acquire_limits(
             delivery.reservation.tag, limits, resumes=delivery.resumes
         )
     )
     if (
-        is_acquired
+        admission
         and delivery.reservation.throttled_by
         and any(each.cost is not None for each in limits)
     ):
         # The fetch has set the timer of the next waiter for a cost of 1, and this call has moved it.
         delivery.slot.request_promotion()
-    return None if is_acquired else Throttled()
+    delivery.locks = [limit for limit in limits if limit.is_lock]
+    delivery.has_kept_locks = admission is Admission.ADMITTED
+    return None if admission else Throttled()
 
 
 def _parse_time(value: Any, name: Literal["ETA", "expires"]) -> float:

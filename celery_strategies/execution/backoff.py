@@ -38,7 +38,8 @@ class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and
     its key or tenant only. Otherwise all of its limits are, and without any, the whole task is.
 
     The exception fails the job like any other if the job has been backing off for longer than its task's
-    `max_backoff` (3,600 seconds by default), if the delay exceeds a day, or outside a `-P strategies` worker.
+    `max_backoff` (3,600 seconds by default), if the delay exceeds a day, or outside a `-P strategies` worker. A
+    resumable job that has saved a new state since its last back-off gets that time anew.
 
     Args:
         delay: Seconds, a `timedelta`, an aware `datetime`, or the value of an HTTP `Retry-After` header. At least 0.1 s

@@ -9,7 +9,7 @@ import threading
 import time
 import warnings
 from base64 import b64decode, b64encode
-from collections.abc import Awaitable, Callable, Collection, Generator
+from collections.abc import Awaitable, Callable, Collection, Generator, Iterable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
@@ -18,13 +18,21 @@ from typing import Any, NamedTuple
 
 from celery import Task
 from celery.exceptions import SoftTimeLimitExceeded, TaskPredicate
+from celery.utils.log import get_logger
 from celery.worker.request import Request
 from kombu.exceptions import ContentDisallowed, DecodeError, EncodeError
 from kombu.serialization import dumps, loads
 from kombu.utils.encoding import ensure_bytes
 
 from celery_strategies.broker.connection import REDIS_ERRORS
-from celery_strategies.broker.models import Checkpoint, Competition, Verdict, encode_properties
+from celery_strategies.broker.models import (
+    BACKOFF_SINCE_PROPERTY,
+    Checkpoint,
+    Competition,
+    TaskLimit,
+    Verdict,
+    encode_properties,
+)
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.delivery import Delivery
@@ -40,6 +48,8 @@ from celery_strategies.execution import coroutines, django, upstream
 from celery_strategies.execution.shield import shielded
 from celery_strategies.settings import Settings, validate_time_slice
 from celery_strategies.utils import is_number
+
+logger = get_logger(__name__)
 
 #: The largest serialized state, in bytes.
 MAX_STATE_SIZE = 64 * 1024
@@ -73,6 +83,18 @@ class Serialized(NamedTuple):
 NO_STATE = Serialized(b"", "", "")
 
 
+class Loop(NamedTuple):
+    """What a ``checkpointed`` loop saves beside its position."""
+
+    #: Changes if the position would no longer identify the same item.
+    description: str
+    #: What the loop has fixed at its start, where it can know them: the number of items, and the key of the last.
+    total: int | None = None
+    last_key: Any = None
+    #: The number of finished items.
+    done: int = 0
+
+
 class Reply:
     """What ``checkpoint()`` returns. Awaiting it waits for the call to Redis, if one is under way."""
 
@@ -99,10 +121,11 @@ class Checkpointer:
         arguments: The positional and keyword arguments that the task has received.
         initial: The checkpoint in the job's message.
         accept: The content types that the state in *initial* may have.
+        has_kept_locks: Whether the job has kept its locks since that checkpoint.
     """
 
-    #: Describes the items of the ``checkpointed`` loop that owns the state, once that has begun.
-    loop: str | None = None
+    #: The ``checkpointed`` loop that owns the state, once that has begun.
+    loop: Loop | None = None
     #: The latest state of this run, and the one that ``load`` has read from an earlier run.
     _state: Serialized | None = None
     _loaded_state: Serialized | None = None
@@ -115,13 +138,26 @@ class Checkpointer:
         arguments: object = (),
         initial: Checkpoint | None = None,
         accept: Collection[str] = (),
+        has_kept_locks: bool = False,
     ) -> None:
         self.is_resumable = task is not None and is_resumable(task)
         self.arguments = arguments
         self._initial = initial or Checkpoint()
-        self.progress = self._initial.progress
+        #: Whether an earlier run has stopped halfway, and the task has yet to ask for its state, or to delete it.
+        self.has_unread_state = self.is_resumable and bool(self._initial.state)
+        #: Whether that state is void, because another job may have changed the work since.
+        self._has_lost_lock = (
+            self.has_unread_state and self._initial.is_locked and not has_kept_locks
+        )
+        self.progress = None if self._has_lost_lock else self._initial.progress
         self._task_name, self._task_id, self._accept = task.name if task else "", task_id, accept
         self._serializer = str(task.serializer) if task else "json"
+        if self._has_lost_lock:
+            logger.warning(
+                "Task %s[%s] starts over, because it has not kept its lock",
+                self._task_name,
+                task_id,
+            )
 
     def save(self, state: object, progress: float | None) -> Awaitable[None]:
         """Do what ``checkpoint()`` documents."""
@@ -132,21 +168,22 @@ class Checkpointer:
         """Return the latest state, or None."""
         return self._read()[1]
 
-    def begin_loop(self, description: str) -> Any:
-        """Give the state to a loop, and return the position at which the same loop has stopped, or None."""
+    def begin_loop(self, loop: Loop) -> tuple[Any, Loop]:
+        """Give the state to a loop. Return its position and values from an earlier run, or None and *loop*."""
         if self.loop or self._state not in (None, NO_STATE):
             raise CheckpointError(
                 "checkpointed: a resumable job has one state, so it can have only one such loop, and no "
                 "checkpoint() with a state. Give each loop a task of its own, and chain the tasks"
             )
-        _, position, earlier = self._read()
-        if position is not None and earlier != description:
+        _, position, saved = self._read()
+        earlier = Loop(*saved or ["other code"])
+        if position is not None and earlier.description != loop.description:
             raise CheckpointError(
-                f"checkpointed: the job cannot resume, because it has stopped in {earlier or 'other code'}, "
-                f"and now loops over {description}. Items that may change need a key"
+                f"checkpointed: the job cannot resume, because it has stopped in {earlier.description}, "
+                f"and now loops over {loop.description}. Items that may change need a key"
             )
-        self.loop = description
-        return position
+        self.loop = loop if position is None else earlier
+        return position, self.loop
 
     def end_loop(self) -> Awaitable[None]:
         """Forget the loop's position. A task that retries now wants another pass, as for the items that have failed."""
@@ -157,8 +194,12 @@ class Checkpointer:
     @shielded
     def _read(self) -> list[Any]:
         """Return the task id, state and loop. Those in the message must pass the checks of a message body."""
-        saved = self._initial
-        if self._state is not None or not (saved.state and self.is_resumable):
+        saved, self.has_unread_state = self._initial, False
+        if (
+            self._state is not None
+            or self._has_lost_lock
+            or not (saved.state and self.is_resumable)
+        ):
             return (self._state or NO_STATE).decode()
         try:
             # Kombu would pass some content types, and an empty text, without any check.
@@ -180,6 +221,7 @@ class Checkpointer:
         if state is ... or not self.is_resumable:
             return None
         if state is None:
+            self.has_unread_state = False
             return NO_STATE
         serialized = self._serialize(state, self.loop)
         if not django.is_in_transaction():
@@ -194,11 +236,13 @@ class Checkpointer:
             )
         return None
 
-    def _serialize(self, state: object, loop: str | None) -> Serialized:
+    def _serialize(self, state: object, loop: Iterable[Any] | None) -> Serialized:
         """Copy a state, so that later changes to the object do not affect it. Signing waits until it is saved."""
         serializer = upstream.get_unsigned_serializer(self._serializer)
         try:
-            content_type, encoding, data = dumps([self._task_id, state, loop], serializer)
+            content_type, encoding, data = dumps(
+                [self._task_id, state, loop and list(loop)], serializer
+            )
         except EncodeError as error:
             raise CheckpointError(
                 f"checkpoint: the {serializer} serializer refuses the state: {error}"
@@ -218,6 +262,8 @@ class JobCheckpointer(Checkpointer):
     Args:
         delivery: The job.
         request: Its request.
+        locks: The locks that it has acquired.
+        has_kept_locks: Whether it has kept them since its last run.
         stores: The connections on which the task's own threads may call Redis.
         on_checkpoint: Called at each checkpoint, until :meth:`close`.
         may_yield: Returns False if nothing could, or must, resume the job.
@@ -236,17 +282,24 @@ class JobCheckpointer(Checkpointer):
         self,
         delivery: Delivery,
         request: Request,
+        locks: Sequence[TaskLimit],
+        has_kept_locks: bool,
         stores: StorePool,
         on_checkpoint: Callable[[], None],
         may_yield: Callable[[], bool],
         may_interrupt: Callable[[], bool],
     ) -> None:
         initial, accept = Checkpoint.from_envelope(delivery.envelope), delivery.message.accept or ()
-        super().__init__(request.task, str(request.id), (), initial, accept)
+        super().__init__(request.task, str(request.id), (), initial, accept, has_kept_locks)
         self._delivery, self._stores = delivery, stores
         self._on_checkpoint, self._may_yield = on_checkpoint, may_yield
         self._may_interrupt = may_interrupt
         self._time_slice = get_time_slice(request.task, delivery.context.settings)
+        self._is_locked = bool(locks)
+        #: The seconds after which this run loses a lock that has a duration. A yield would then void its state.
+        self._lock_duration = min(
+            (each.duration_ms / 1000 or math.inf for each in locks), default=math.inf
+        )
         #: The seconds that this run has needed to get back to the state of the last one.
         self._catch_up_time = 0.0
         self._serializer = upstream.select_serializer(request.task, delivery.message)
@@ -264,7 +317,8 @@ class JobCheckpointer(Checkpointer):
     def save(self, state: object, progress: float | None) -> Awaitable[None]:
         """Do what ``checkpoint()`` documents."""
         serialized = self._prepare(state)
-        can_resume = serialized not in (None, NO_STATE) and self._may_yield()
+        has_locks = self._get_elapsed() < self._lock_duration
+        can_resume = serialized not in (None, NO_STATE) and has_locks and self._may_yield()
         with self._lock:
             if not self._is_closed:
                 self._on_checkpoint()
@@ -278,11 +332,12 @@ class JobCheckpointer(Checkpointer):
         self._interrupt_if_told(can_resume)
         return DONE
 
-    def begin_loop(self, description: str) -> Any:
+    def begin_loop(self, loop: Loop) -> tuple[Any, Loop]:
         """Also begin the time slice of a job that resumes, which has so far only repeated its setup."""
-        if (position := super().begin_loop(description)) is not None and self._time_slice:
+        position, loop = super().begin_loop(loop)
+        if position is not None and self._time_slice:
             self._catch_up_time = self._get_elapsed()
-        return position
+        return position, loop
 
     @shielded
     def end_loop(self) -> Awaitable[None]:
@@ -347,9 +402,15 @@ class JobCheckpointer(Checkpointer):
         """Run the script, with the checkpoint if that has changed."""
         number, latest = next(self._numbers), (self._state, self.progress)
         properties = None if latest == self._saved else self.build_properties()
-        has_state = bool(self._state.data if self._state else self._initial.state)
+        has_state = bool(
+            self._state.data if self._state else self._initial.state and not self._has_lost_lock
+        )
+        # A run from the start proves nothing: the job may crash after its loop each time.
+        has_advanced = self._loaded_state is not None and self.has_progressed
         tag = self._delivery.reservation.tag
-        reply = store.checkpoint(tag, number, self._task_id, properties, competition, has_state)
+        reply = store.checkpoint(
+            tag, number, self._task_id, properties, competition, has_state, has_advanced
+        )
         self._saved = latest
         return reply
 
@@ -391,6 +452,12 @@ class JobCheckpointer(Checkpointer):
 
     # What the delivery calls
 
+    @property
+    def has_progressed(self) -> bool:
+        """Whether the job's next run would begin further on than this one, which has not started over."""
+        has_started_over = bool(self._initial.state) and self._loaded_state is None
+        return not has_started_over and self._state not in (None, self._loaded_state or NO_STATE)
+
     def get_latest(self) -> Checkpoint:
         """Return the latest checkpoint, whether Redis has it or not."""
         if (state := self._state) is None:
@@ -399,17 +466,23 @@ class JobCheckpointer(Checkpointer):
         if data and self._serializer != upstream.get_unsigned_serializer(self._serializer):
             content_type, encoding, signed = dumps(state.decode(), self._serializer)
             data = ensure_bytes(signed)
-        return Checkpoint(b64encode(data).decode(), content_type, encoding, self.progress)
+        text, is_locked = b64encode(data).decode(), self._is_locked
+        return Checkpoint(text, content_type, encoding, self.progress, is_locked=is_locked)
 
     def build_properties(self, run_time: float | None = None, **changes: object) -> str:
         """Return the latest checkpoint for the job's record. *run_time* marks the job as one that has yielded."""
         latest = self.get_latest()._replace(run_time=run_time)
         latest = latest._replace(has_soft_timed_out=self._delivery.has_soft_timed_out)
+        if self.has_progressed and BACKOFF_SINCE_PROPERTY in self._delivery.envelope["properties"]:
+            changes[BACKOFF_SINCE_PROPERTY] = None
         return encode_properties(self._delivery.envelope, latest, **changes)
 
     def note_start(self) -> None:
-        """Record that a job which has yielded runs again. If it fails now, its next run is a new attempt."""
-        if self._initial.has_yielded:
+        """Record that a job which has yielded runs again. If it fails now, its next run is a new attempt.
+
+        Also tells Redis whether a job under a lock has a state, with which it would keep that lock.
+        """
+        if self._initial.has_yielded or self._initial.is_locked:
             # The first checkpoint or the job's end saves this too.
             with suppress(*REDIS_ERRORS), self._delivery.slot.stores.acquire() as store:
                 self._write(store, None)

@@ -66,7 +66,11 @@ def last_checkpoint(default: Any = None) -> Any:
     """Return the state of a resumable job's last `checkpoint()`, which may be from an earlier run of the job.
 
     A job has such a state after it has yielded, after a `Backoff` or a retry with the same arguments, and when it runs
-    again after a crash. The state has been through the task's serializer: JSON turns a tuple into a list.
+    again after a crash, unless it has given up a `@limit(to=1)` meanwhile. The state has been through the task's
+    serializer: JSON turns a tuple into a list.
+
+    A job that has stopped halfway fails with `CheckpointError` if it then returns without having called this, entered
+    its `checkpointed()` loop, or deleted its state with `checkpoint(None)`.
 
     Args:
         default: The result if the job has no state. A task without `resumable=True` never has one.

@@ -105,6 +105,9 @@ class TaskDelivery(Delivery):
     eta: float | None = None
     #: The limits that the task declares for this job. Set by admission.
     limits: Sequence[TaskLimit] = ()
+    #: The locks that it has acquired, and whether it has kept all of them since its last run. Set by admission.
+    locks: Sequence[TaskLimit] = ()
+    has_kept_locks = False
     #: None unless the job is unique or debounced.
     unique_claim: UniqueClaim | None = None
     #: If the job is debounced, the task id of any later job of its key that has started. Set by admission.
@@ -152,6 +155,8 @@ class TaskDelivery(Delivery):
         created = self.checkpointer_class(
             job,
             self.request,
+            self.locks,
+            self.has_kept_locks,
             self.blocking_stores,
             on_checkpoint=partial(TaskDelivery._set_hard_deadline, job),
             # A broadcast copy has no other worker to go to, and a retry has taken over already.
@@ -306,9 +311,14 @@ class TaskDelivery(Delivery):
         """Return whether the job is unsettled, and has been backing off for less than its task's ``max_backoff``."""
         if self.outcome is not None:
             return False
+        since = self._get_backoff_start()
+        return since is None or time.time() - since < get_max_backoff(self.request.task)
+
+    def _get_backoff_start(self) -> float | None:
+        """Return the Unix time of the job's first ``Backoff`` since it last made progress, if any."""
         since = self.envelope["properties"].get(BACKOFF_SINCE_PROPERTY)
-        max_backoff = get_max_backoff(self.request.task)
-        return not isinstance(since, float) or time.time() - since < max_backoff
+        has_progressed = self.checkpointer is not None and self.checkpointer.has_progressed
+        return since if isinstance(since, float) and not has_progressed else None
 
     # Finding the outcome. The request acks or rejects the message, and these methods add what Celery does not do.
 
@@ -441,7 +451,7 @@ class TaskDelivery(Delivery):
         envelope, now = self.envelope, time.time()
         latest = self.checkpointer.get_latest() if self.checkpointer else None
         times = {
-            BACKOFF_SINCE_PROPERTY: envelope["properties"].get(BACKOFF_SINCE_PROPERTY, now),
+            BACKOFF_SINCE_PROPERTY: self._get_backoff_start() or now,
             DUE_AT_PROPERTY: round(now + backoff.delay, 3),
         }
         target = [LimitId.for_task(each.name) for each in own] or task.name

@@ -11,6 +11,7 @@ from collections.abc import (
     Callable,
     Iterable,
     Iterator,
+    Reversible,
     Sequence,
     Sized,
 )
@@ -20,6 +21,7 @@ from typing import Any, Generic, TypeVar
 from uuid import UUID
 
 from celery_strategies.errors import CheckpointError
+from celery_strategies.execution.checkpointer import Loop
 from celery_strategies.execution.checkpoints import get_checkpointer
 from celery_strategies.execution.querysets import KeysetPaginator, is_queryset
 
@@ -39,18 +41,19 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
     - a `range`, or a list that is among the task's arguments;
     - any other iterable, together with `key`.
 
-    The position ends with the loop, so a job that is retried after its loop has ended starts over.
+    The loop ends at the last key that a queryset or a list had when the job first reached it. The position ends with
+    the loop, so a job that is retried after its loop has ended starts over.
 
     Args:
         items: An iterable or an asynchronous iterable.
         key: Returns a value that identifies an item, and that increases from item to item, such as an id or a file
             name. A job that resumes reads the items again, up to the value of the last finished one.
-        total: The number of items, for the progress. By default their `len()`, if they have one. A resumable
-            task counts the rows of a queryset itself.
+        total: The number of items, for the progress. By default their `len()`, if they have one, or the count of a
+            queryset. A job that resumes keeps the number of its first run.
         batch_size: The number of rows that a resumable task reads from a queryset at once.
 
     Raises:
-        CheckpointError: The task is resumable, but this loop could skip items.
+        CheckpointError: The task is resumable, but this loop could skip items, or reach rows that it has created.
 
     Example:
         ```python
@@ -60,6 +63,9 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
                 send_mail(user)
         ```
     """
+
+    #: Set when the loop begins.
+    _loop: Loop
 
     def __init__(
         self,
@@ -71,65 +77,83 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
         self._items: Any = items
         self._key, self._total, self._batch_size = key, total, batch_size
         self._paginator: KeysetPaginator | None = None
-        #: The number of items that this run has read, and the position of the latest.
-        self._count = 0
+        #: The key or the number of the latest item that the job has begun, and the key that this run has last read.
         self._position: Any = None
-        #: The length of a sequence whose items are counted.
+        self._previous_key: Any = None
+        #: The length of a collection that must not change during the loop.
         self._length: int | None = None
 
     def __iter__(self) -> Iterator[T]:
-        for item in self._begin(is_async=False):
+        for item in self._begin(self._items):
             if self._advance(item):
                 yield item
-                self._save()
-            else:  # Restarts the time slice and the timeout, and lets a deploy or a cancel through.
-                self._checkpointer.save(self._last_finished_key, None)
+            # After an item that is left out, this restarts the time slice and the timeout, and lets a deploy through.
+            self._save()
         self._checkpointer.end_loop()
 
     async def __aiter__(self) -> AsyncIterator[T]:
-        items = self._begin(is_async=isinstance(self._items, AsyncIterable))
+        items = self._items
+        if is_queryset(items) and (self._key or not get_checkpointer().is_resumable):
+            items = [
+                row async for row in items
+            ]  # Django refuses the query behind len() in a coroutine.
+        items = self._begin(items)
         async for item in items if isinstance(items, AsyncIterable) else _to_async(items):
             if self._advance(item):
                 yield item
-                await self._save()
-            else:
-                await self._checkpointer.save(self._last_finished_key, None)
+            await self._save()
         await self._checkpointer.end_loop()
 
-    def _begin(self, *, is_async: bool) -> Any:
+    def _begin(self, items: Any) -> Any:
         """Read where the job's last run has stopped, and return the items to read in this one."""
         self._checkpointer = checkpointer = get_checkpointer()
-        items = self._items
+        total, last_key = self._total, None
         if checkpointer.is_resumable and not self._key and is_queryset(items):
             self._paginator = rows = KeysetPaginator(items, self._batch_size)
-            rows.position = _to_tuples(checkpointer.begin_loop(rows.description))
-            self._earlier_progress = 0 if rows.position is None else checkpointer.progress or 0
+            self._resume(Loop(rows.description, total))
+            rows.position, rows.last_key = self._position, self._loop.last_key
+            rows.total = self._loop.total
+            rows.watch_inserts(lambda: get_checkpointer() is checkpointer)
             return rows
-        # Django refuses the query behind a queryset's len() in a coroutine.
-        if self._total is None and not is_async and isinstance(items, Sized):
-            self._total = len(items)
+        if total is None and isinstance(items, Sized):
+            total = len(items)
         if not checkpointer.is_resumable:
+            self._loop = Loop("any items", total)
             return items
-        if self._key:
-            self._last_finished_key = _to_tuples(checkpointer.begin_loop("items with a key"))
-            return items
-        self._count = checkpointer.begin_loop(_describe(items, checkpointer.arguments)) or 0
-        self._length = len(items)
-        return items[self._count :]
+        if not self._key:
+            self._resume(Loop(_describe(items, checkpointer.arguments), total))
+            self._length = len(items)
+            return items[self._loop.done :]
+        if (isinstance(items, Reversible) and isinstance(items, Sized)) or is_queryset(items):
+            self._length = len(items)
+            last_key = self._key(next(reversed(items))) if self._length else None
+        self._resume(Loop("items with a key", total, last_key))
+        return items
+
+    def _resume(self, loop: Loop) -> None:
+        """Take over the position of an earlier run, if any, and what the loop has fixed at its start."""
+        position, loop = self._checkpointer.begin_loop(loop)
+        self._position = _to_tuples(position)
+        self._loop = loop._replace(last_key=_to_tuples(loop.last_key))
 
     def _advance(self, item: T) -> bool:
-        """Move on to an item, and return whether it is still to be done."""
-        self._count += 1
-        if not (self._key and self._checkpointer.is_resumable):
-            self._position = self._paginator.position if self._paginator else self._count
-            return True
-        key = _to_tuples(self._key(item))
-        if self._count > 1 and not key > self._position:
-            raise CheckpointError(
-                f"checkpointed: key {key!r} follows {self._position!r}: the keys must increase"
-            )
-        self._position = key
-        return self._last_finished_key is None or key > self._last_finished_key
+        """Move on to an item, and return whether it is to be done."""
+        loop = self._loop._replace(done=self._loop.done + 1)
+        position: Any = loop.done
+        if rows := self._paginator:
+            position, loop = rows.position, loop._replace(total=rows.total, last_key=rows.last_key)
+        elif self._key and self._checkpointer.is_resumable:
+            position, previous = _to_tuples(self._key(item)), self._previous_key
+            if previous is not None and not position > previous:
+                raise CheckpointError(
+                    f"checkpointed: key {position!r} follows {previous!r}: the keys must increase"
+                )
+            self._previous_key = position
+            is_late = loop.last_key is not None and position > loop.last_key
+            if self._position is not None and (is_late or not position > self._position):
+                return False
+        self._position, self._loop = position, loop
+        return True
 
     def _save(self) -> Awaitable[None]:
         """Record that the latest item is done."""
@@ -137,13 +161,15 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
             raise CheckpointError(
                 "checkpointed: the loop must not add items to its list, or remove any"
             )
-        if self._paginator:
-            # Finished rows may have left the queryset, so only the rest is counted.
-            share = min(1, self._count / self._paginator.count)
-            progress = self._earlier_progress + (1 - self._earlier_progress) * share
-            return self._checkpointer.save(self._position, progress)
-        return self._checkpointer.save(
-            self._position, min(1, self._count / self._total) if self._total else None
+        if self._paginator and self._paginator.has_own_rows:
+            raise CheckpointError(
+                "checkpointed: the loop has added a row to its own queryset, and would reach it, because the keys do "
+                "not increase. Filter such rows out, for example by their time of creation"
+            )
+        checkpointer, loop = self._checkpointer, self._loop
+        checkpointer.loop = loop if checkpointer.is_resumable else None
+        return checkpointer.save(
+            self._position, min(1, loop.done / loop.total) if loop.total else None
         )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from importlib import import_module
 from typing import Any
 
@@ -25,8 +25,11 @@ class KeysetPaginator:
 
     #: The primary key of the latest row, or None before the first.
     position: Any = None
-    #: The number of rows that were left at the first query.
-    count = 0
+    #: The primary key of the last row, and the number of rows. The first query fixes those that are None.
+    last_key: Any = None
+    total: int | None = None
+    #: Whether the loop has added a row that it would reach. See :meth:`watch_inserts`.
+    has_own_rows = False
 
     def __init__(self, queryset: Any, batch_size: int) -> None:
         if batch_size < 1:
@@ -71,18 +74,34 @@ class KeysetPaginator:
                 self.position = key
                 yield row
 
+    def watch_inserts(self, is_own: Callable[[], bool]) -> None:
+        """Notice rows that the loop creates before its last key, as random keys can be, while this object exists.
+
+        Args:
+            is_own: Returns whether the caller is the loop's job.
+        """
+        models, self._is_own = import_module("django.db.models"), is_own
+        if not isinstance(self._queryset.model._meta.pk, models.AutoField):
+            models.signals.post_save.connect(self._on_save, self._queryset.model)
+
+    def _on_save(self, instance: Any, created: bool, **_: object) -> None:
+        if created and self.last_key is not None and self._is_own():
+            self.has_own_rows |= self._get_rest().filter(pk=instance.pk).exists()
+
+    def _get_rest(self) -> Any:
+        """Return the rows that are left. A loop that adds rows would never end without the last key."""
+        after = {} if self.position is None else {self._after: self.position}
+        return self._queryset.filter(**after, **{self._up_to: self.last_key})
+
     def _read_batch(self) -> list[tuple[Any, Any]]:
         """Return the primary key and the row of each of the next rows."""
-        after = {} if self.position is None else {self._after: self.position}
-        if not self.count:
-            rest = self._queryset.filter(**after)
-            if (last := rest.values_list("pk", flat=True).last()) is None:
+        if self.last_key is None:
+            self.last_key = self._queryset.values_list("pk", flat=True).last()
+            if self.last_key is None:
                 return []
-            # A loop that adds rows to its own queryset would otherwise never end.
-            self._queryset = self._queryset.filter(**{self._up_to: last})
-            self.count = max(1, rest.count())
+            self.total = self.total or self._get_rest().count()
         # One more than needed, to notice a repeated key at the end of the batch, whose second row would be skipped.
-        rows = list(self._queryset.filter(**after)[: self._batch_size + 1])
+        rows = list(self._get_rest()[: self._batch_size + 1])
         batch = {self._get_key(row): row for row in rows}
         if len(batch) < len(rows):
             raise CheckpointError(

@@ -18,6 +18,7 @@ from celery.exceptions import Ignore
 from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
 
+from celery_strategies.errors import CheckpointError
 from celery_strategies.execution.checkpointer import is_interruption
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery
@@ -73,6 +74,8 @@ def _observe_function(function: Callable[..., object], task_class: type) -> Call
             result = function(*args, **kwargs)
         except BaseException as error:
             if not (job.is_interrupted and is_interruption(error)):
+                if isinstance(error, Ignore):
+                    _check_ending(job)
                 _hide_frame(error)
                 raise
             drop_tracebacks(error)
@@ -82,9 +85,21 @@ def _observe_function(function: Callable[..., object], task_class: type) -> Call
         # Also if the task has swallowed the exception, as gather(return_exceptions=True) does.
         if job.is_interrupted:
             raise Ignore("the job has stopped at a checkpoint")
+        _check_ending(job)
         return result
 
     return call
+
+
+def _check_ending(job: TaskDelivery) -> None:
+    """Fail a job that has stopped halfway, and now ends without going on. A guard against a second run does that."""
+    is_over = not (job.has_retried or job.is_retry_cancelled or job.is_interrupted)
+    if is_over and job.checkpointer is not None and job.checkpointer.has_unread_state:
+        raise CheckpointError(
+            f"Task {job.request.type} had stopped halfway, and has now returned without entering its checkpointed() "
+            "loop or calling last_checkpoint(), so the rest of its work is not done. A guard against a second run "
+            "must let the job pass if last_checkpoint() is not None. To give the work up, call checkpoint(None)"
+        )
 
 
 def _observe_retry(retry: Callable[..., object]) -> Callable[..., object]:

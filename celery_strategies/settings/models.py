@@ -132,7 +132,7 @@ class Settings:
         stop_at_failure: Queues whose ordered sequences wait for an operator when a job has failed.
         consumer_priority: The worker stands by for consumers with a higher value.
         partition: The partition of a cluster that the worker serves; None to derive it from the queues.
-        max_deliveries: Process crashes after which a job is kept as failed; 0 means unlimited.
+        max_deliveries: Process crashes without progress after which a job is kept as failed; 0 means unlimited.
         stale_after: Length of a worker's lease, in seconds.
         heartbeat_interval: Seconds between two renewals of the lease.
         lost_job_grace: Seconds for which the started jobs of a worker without a lease are not reported as lost.

@@ -109,8 +109,9 @@ class LongJobSimulation(Simulation):
         envelope["properties"][CHECKPOINT_PROPERTY] = checkpoint._asdict()
         message = json.dumps(envelope).encode()
         is_restricted = self.model.is_restricted(job)
+        has_advanced = number % 3 == 0
         verdict, queue = self.store.checkpoint(
-            reservation.tag, number, job.id, properties, competition
+            reservation.tag, number, job.id, properties, competition, has_advanced=has_advanced
         )
         self.log("checkpoint", job, number, reservation.tag, bool(competition), verdict, queue)
         held = [each for worker in self.workers for each in worker.deliveries.values()]
@@ -121,7 +122,7 @@ class LongJobSimulation(Simulation):
                 reservation._replace(message=message),
             )
             job.saved_state, job.has_yielded = str(number), False
-            job.has_state = not self._detached
+            job.has_state, job.crashes = not self._detached, 0 if has_advanced else job.crashes
         stored, _ = self.store.get_reserved_message(reservation.tag)
         assert bool(stored) == is_held, f"a late checkpoint has brought back {job}"
         if stored:
@@ -229,8 +230,7 @@ class LongJobSimulation(Simulation):
             if limit not in job.acquired or model.limits[limit].backoff_until > model.now
         ]
         self.store.loses_next_reply = self.chance(0.1)
-        tag = delivery.reservation.tag
-        if not self.send(partial(self.store.acquire_limits, tag, job.limits, resumes=True)):
+        if not self._request_limits(delivery, resumes=True):
             self._throttle_resumed(worker, slot, needed)
             return False
         for limit, rule in rules.items():

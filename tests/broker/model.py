@@ -164,6 +164,8 @@ class Model:
         self.jobs: dict[str, Job] = {}
         self.limits = Limits()
         self.locks = defaultdict[str, Lock](Lock)
+        #: The id of the job that has last started under each task limit with a concurrency of 1.
+        self.last_starters: dict[LimitId, str] = {}
         #: The number of slots that serve each queue.
         self.slots = 0
         #: The plan of each tenant. The model does not know when jobs are classified, so the simulation reads

@@ -16,6 +16,7 @@ from typing import Any
 from celery_strategies.broker.constants import KEEP_PLACE_MS, SEQUENCE_HEADER, UNIQUE_FIELD
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
+    Admission,
     DeliveryTag,
     JobStage,
     LimitId,
@@ -469,6 +470,22 @@ class Simulation:
         assert self.send(call) == expected, f"wrong admission of the suspect {delivery.job}"
         return expected
 
+    def _request_limits(self, delivery: Delivery, *, resumes: bool = False) -> bool:
+        """Call the script, and check what it says about the job's locks."""
+        job, tag, starters = delivery.job, delivery.reservation.tag, self.model.last_starters
+        locks = {LimitId.for_task(each.name) for each in job.limits if each.is_lock}
+        kept = locks & job.acquired if job.has_state else set()
+        admission = self.send(partial(self.store.acquire_limits, tag, job.limits, resumes=resumes))
+        if admission == Admission.ADMITTED:
+            lost = [each for each in locks - kept if starters.get(each) != job.id]
+            assert not lost, f"{job} would resume, although another job has had {lost}"
+        elif admission:
+            assert locks - kept, f"{job} would start over, although it has kept its locks"
+            job.has_state = False
+        if admission:
+            starters.update(dict.fromkeys(locks, job.id))
+        return bool(admission)
+
     def _acquire_limits(self, worker: Worker, slot: int) -> bool:
         model, delivery = self.model, worker.deliveries[slot]
         job = delivery.job
@@ -488,7 +505,7 @@ class Simulation:
             or model.limits[limit].backoff_until > model.now
         ]
         self.store.loses_next_reply = self.random.random() < 0.1
-        if self.send(partial(self.store.acquire_limits, delivery.reservation.tag, job.limits)):
+        if self._request_limits(delivery):
             for limit, rule in rules.items():
                 model.limits[limit].default = rule
             for limit in needed:
@@ -692,6 +709,7 @@ class Simulation:
         """Count running jobs toward new rules, and stop counting those that have exceeded a limit's duration."""
         self.store.reconcile_running()
         self.plans.read()
+        self._read_permits()
         for delivery in (each for worker in self.workers for each in worker.deliveries.values()):
             job, run_time = delivery.job, self.model.now - (delivery.started_at or self.model.now)
             for limit in self.model.get_fetch_limits(job):
@@ -699,6 +717,21 @@ class Simulation:
                     job.acquired.add(limit)
             expired = [limit for limit in job.limits if 0 < limit.duration_ms <= run_time]
             job.acquired -= {LimitId.for_task(limit.name) for limit in expired}
+
+    def _read_permits(self) -> None:
+        """Check that a waiting job has lost only permits that another job lacks."""
+        model, waiting = self.model, self.model.select(State.QUEUED)
+        members = self.store.connection.execute("ZRANGE", self.store.keys.running, 0, -1)
+        held = {tuple(each.decode(errors="replace").split("\0")[::2]) for each in members}
+        for job in waiting:
+            owner = job.throttled_by and job.throttled_by.encode()
+            for limit in list(job.acquired):
+                if (limit.encode(), owner) not in held:
+                    assert any(other.throttled_by == limit for other in waiting), (
+                        f"none wants {limit}"
+                    )
+                    assert model.get_room(limit) <= 0, f"{limit} has room"
+                    job.acquired.remove(limit)
 
     def stop(self, worker: Worker, *, crashed: bool = False, lease_expires: bool = False) -> None:
         """Unregister a worker. If its lease expires, no sidecar knows which of its jobs had started."""

@@ -183,7 +183,7 @@ DIMENSIONS: dict[str, tuple[Any, ...]] = {
         None,
         Limit("task", to=2),
         Limit("task", rate=15),
-        Limit("key", to=2),
+        Limit("key", to=1),
         Limit("worker", rate=8),
         Limit("tenant", to=2),
         Limit("tenant", rate=10, burst=2),

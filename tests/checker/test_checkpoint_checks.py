@@ -122,7 +122,15 @@ def test_a_job_that_resumes_counts_toward_a_concurrency_but_not_toward_a_rate():
 def test_a_job_keeps_its_place_in_a_task_limit_between_two_slices(to):
     history = Slices({"task": "limited"}, limit=Limit("task", to=to))
     history.slice(0, [1], "yield").slice(0.4, [2, 3], "end")
-    expect(history.publish("b", task="limited").run("b", 0.2, 0.3), "G5 slices", unless=to == 2)
+    history.publish("b", task="limited").run("b", 0.2, 0.3)
+    assert history.check() == ({"G5 slices", "void state"} if to == 1 else set())
+
+
+@pytest.mark.parametrize(("steps", "rules"), [([1, 2, 3], set()), ([2, 3], {"void state"})])
+def test_a_job_starts_over_after_another_has_had_its_lock(steps, rules):
+    history = Slices({"task": "limited"}, limit=Limit("task", to=1))
+    history.slice(0, [1], None).kill(0.15, "main").slice(0.4, steps, "end", "w2")
+    assert history.publish("b", task="limited").run("b", 0.2, 0.3, worker="w2").check() == rules
 
 
 def test_a_run_ends_when_it_learns_that_its_job_was_requeued():

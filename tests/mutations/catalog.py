@@ -200,6 +200,9 @@ MUTATIONS = {
     "yield-frees-lock": Mutation(
         "broker/lua/limits/_permits.lua", "running.add(limit_id, tenant, owner)"
     ),
+    "state-outlives-lock": Mutation(
+        "broker/lua/limits/acquire_limits.lua", "is_lock and holder ~= reservation.job", "false"
+    ),
     "deleted-job-keeps-lock": Mutation(
         "broker/lua/fair_share/_subqueues.lua", "require('permits').free(queue, subqueue)"
     ),

@@ -74,7 +74,7 @@ def crash():
 
 @app.task(name="poison", resumable=True, acks_late=True, reject_on_worker_lost=True)
 def poison():
-    """Die in each run, after saving a new state."""
+    """Die in each run. The first two save a new state."""
     write(f"poison {last_checkpoint(0)}")
-    checkpoint(last_checkpoint(0) + 1)
+    checkpoint(min(2, last_checkpoint(0) + 1))
     os.kill(os.getpid(), signal.SIGKILL)

@@ -74,7 +74,7 @@ def test_a_job_resumes_after_its_process_has_died_until_it_is_found_to_be_poison
     start_worker(project=PROJECT, strategies_max_deliveries=3)
     app.send_task("poison")
     wait_until(lambda: get_failed(redis), "the job is a failed job")
-    assert log.read() == ["poison 0", "poison 1", "poison 2"]
+    assert log.read() == ["poison 0", "poison 1", "poison 2", "poison 2"]
     if VERSION >= (5, 7):  # It has retry_on_worker_lost.
         result = app.send_task("crash")
         wait_until(result.ready, "the job has ended")

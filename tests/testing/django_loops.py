@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 
 import django
 import pytest
@@ -11,8 +12,10 @@ from celery import Celery
 from django.conf import settings
 from django.db import connection, models, transaction
 from django.test import TestCase
+from django.test.utils import CaptureQueriesContext
 
 from celery_strategies import CheckpointError, checkpointed
+from celery_strategies.execution.checkpoints import get_checkpointer
 
 folder = tempfile.TemporaryDirectory()
 settings.configure(
@@ -32,14 +35,28 @@ class Mail(models.Model):
         ordering = ("sent", "-id")
 
 
+class Tag(models.Model):
+    """Like a random key, a name may sort before those that exist."""
+
+    name = models.TextField(primary_key=True)
+    is_copy = models.BooleanField(default=False)
+
+    class Meta:
+        """No app is installed."""
+
+        app_label = "shop"
+
+
 @pytest.fixture(autouse=True)
 def _mails():
     with connection.schema_editor() as editor:
         editor.create_model(Mail)
+        editor.create_model(Tag)
     Mail.objects.bulk_create(Mail(pk=pk) for pk in range(1, 6))
     yield
     with connection.schema_editor() as editor:
         editor.delete_model(Mail)
+        editor.delete_model(Tag)
 
 
 @pytest.fixture
@@ -110,14 +127,60 @@ def test_rows_are_read_in_batches_and_finished_ones_never_again(
     assert len(strategies_worker.run(interrupt=True)) == 6
 
 
-def test_a_loop_does_not_reach_the_rows_that_it_adds(task):
+@pytest.mark.parametrize("interrupt", [False, True])
+@pytest.mark.parametrize(
+    ("order", "key"), [("pk", None), ("-pk", None), ("pk", lambda row: (row.sent, row.pk))]
+)
+def test_a_loop_does_not_reach_the_rows_that_it_adds(
+    strategies_worker, task, order, key, interrupt
+):
     @task
     def copy():
-        for _ in checkpointed(Mail.objects.all(), batch_size=2):
+        for _ in checkpointed(Mail.objects.order_by(order), key, batch_size=2):
             assert Mail.objects.create().pk <= 10
 
-    copy()
+    copy.delay()
+    strategies_worker.run(interrupt=interrupt)
     assert Mail.objects.count() == 10
+
+
+def test_a_job_that_resumes_reads_only_its_next_batch_and_keeps_its_total(strategies_worker, task):
+    progress = []
+
+    @task
+    def loop():
+        for row in checkpointed(Mail.objects.filter(sent=0), batch_size=2):
+            progress.append(get_checkpointer().progress)
+            send(row.pk)
+            Mail.objects.create()
+
+    loop.delay()
+    with CaptureQueriesContext(connection) as queries:
+        strategies_worker.run(interrupt=True)
+    reads = [each["sql"] for each in queries if each["sql"].startswith("SELECT")]
+    assert progress == [None, 0.2, 0.4, 0.6, 0.8]
+    assert [each.endswith("LIMIT 3") for each in reads] == [False, False, *[True] * 6]
+
+
+@pytest.mark.parametrize("adds", ["ahead", "behind", "outside", "in another thread"])
+def test_a_loop_fails_if_it_would_reach_a_row_that_it_has_created(task, adds):
+    Tag.objects.bulk_create(Tag(name) for name in "bdf")
+
+    def add():
+        Tag.objects.create(name="a" if adds == "behind" else "e", is_copy=adds == "outside")
+        if adds == "in another thread":
+            connection.close()
+
+    @task
+    def copy():
+        for tag in checkpointed(Tag.objects.filter(is_copy=False), batch_size=1):
+            if tag.name == "b":
+                with ThreadPoolExecutor() as others:
+                    others.submit(add).result() if adds == "in another thread" else add()
+
+    result = copy.apply()
+    assert result.state == ("FAILURE" if adds == "ahead" else "SUCCESS")
+    assert adds != "ahead" or "added a row to its own queryset" in str(result.result)
 
 
 @pytest.mark.parametrize(

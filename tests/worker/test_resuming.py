@@ -10,6 +10,8 @@ from uuid import UUID
 
 import pytest
 from celery import signals
+from celery.app.trace import build_tracer
+from celery.exceptions import Ignore, Reject
 
 from celery_strategies import (
     Backoff,
@@ -21,7 +23,10 @@ from celery_strategies import (
     last_checkpoint,
     limit,
 )
+from celery_strategies.broker.models import RequeueReason
+from celery_strategies.consumer.outcomes import Requeued
 from celery_strategies.execution.checkpointer import JobCheckpointer
+from celery_strategies.execution.checkpoints import get_checkpointer
 from tests.support.records import get_records
 from tests.support.waiting import sleep
 from tests.worker.long_jobs import FAIR, of, run_out, run_with_a_yield_at_each_checkpoint, tick
@@ -92,6 +97,146 @@ def test_a_task_can_tell_a_cancel_from_a_yield(
     assert states == ["IGNORED"]
 
 
+# A job that has stopped halfway goes on, or fails
+
+
+def stop_halfway(how, task, worker):
+    """End a run, after which the job has a state."""
+    if how == "retry":
+        raise task.retry(countdown=0)
+    if how == "backoff":
+        raise Backoff(1)
+    if how == "requeue":
+        raise Reject(requeue=True)
+    worker.context.table.worker.stopping = True
+
+
+@pytest.mark.parametrize("how", ["yield", "retry", "backoff", "requeue"])
+@pytest.mark.parametrize("kind", ["loop", "state", "coroutine", "lock", "ignore"])
+def test_a_job_that_returns_without_reading_its_state_fails(task, clock, make_worker, how, kind):
+    done = []
+
+    def work():
+        if done and kind == "ignore":
+            raise Ignore
+        if done:
+            return
+        for step in range(3) if kind == "state" else checkpointed(range(3)):
+            done.append(step)
+            if step == 1:
+                stop_halfway(how, long, worker)
+            checkpoint(step if kind == "state" else ...)
+
+    async def work_async():
+        if not done:
+            async for step in checkpointed(range(3)):
+                done.append(step)
+                if step == 1:
+                    stop_halfway(how, long, worker)
+
+    function = limit(to=1)(work) if kind == "lock" else work_async if kind == "coroutine" else work
+    long, worker = task(function, acks_late=True, autoretry_for=[ValueError]), make_worker()
+    result = long.delay()
+    worker.step()
+    worker.context.table.worker.stopping = False
+    worker.run_for(clock, 3)
+    assert (result.state, done) == ("FAILURE", [0, 1])
+    assert "had stopped halfway" in str(result.result)
+
+
+@pytest.mark.parametrize("give_up", [last_checkpoint, lambda: checkpoint(None)])
+def test_a_job_may_give_up_its_work_on_purpose(task, make_worker, give_up):
+    done = []
+
+    @task
+    def long():
+        if done:
+            give_up()
+        else:
+            done.extend(checkpointed(range(3)))
+
+    result = long.delay()
+    run_with_a_yield_at_each_checkpoint(make_worker())
+    assert (result.state, done) == ("SUCCESS", [0])
+
+
+# Progress clears the failures in a row
+
+
+@pytest.mark.parametrize("yields", [False, True])
+@pytest.mark.parametrize(
+    ("refused", "state"),
+    [([0, 3], "SUCCESS"), ([1, 3, 4], "SUCCESS"), ([1, 1, 1], "FAILURE"), ([4] * 4, "FAILURE")],
+)
+def test_max_backoff_counts_from_the_last_progress(
+    task, clock, make_worker, refused, state, yields
+):
+    """Page 4 stands for the code after the loop, from which the job starts over."""
+    refused = list(refused)
+
+    def call(page):
+        if refused[:1] == [page]:
+            refused.pop(0)
+            raise Backoff(2)
+
+    def long():
+        for page in checkpointed(range(4)):
+            call(page)
+            worker.context.table.worker.stopping = yields and page == 2 and 3 in refused
+        call(4)
+
+    result, worker = task(long, max_backoff=1).delay(), make_worker()
+    for _ in range(6):
+        worker.step()
+        worker.context.table.worker.stopping = False
+        clock.advance(3)
+        worker.run_sidecar()
+    assert result.state == state
+
+
+@pytest.mark.parametrize(("dies_at", "crashes"), [((1, 2, 3), 1), ((1, 1, 1), 3), ((4, 4, 4), 3)])
+def test_crashes_count_from_the_last_progress(task, make_worker, redis, dies_at, crashes):
+    """Step 4 stands for the code after the loop, from which the job starts over."""
+
+    def reach(step):
+        if step == fatal_step:
+            slot = worker.slots[0]
+            slot.delivery.settle(Requeued(RequeueReason.CRASHED))
+            raise Ignore
+
+    def long():
+        for step in checkpointed(range(4)):
+            reach(step)
+        reach(4)
+
+    task(long, acks_late=True).delay()
+    worker = make_worker()
+    for fatal_step in dies_at:  # noqa: B007
+        worker.step()
+    assert json.loads(redis.client.rpop("jobs"))["properties"]["crashes"] == crashes
+
+
+# A loop keeps what it has fixed at its start
+
+
+@pytest.mark.parametrize("collect", [list, dict.fromkeys])
+def test_a_loop_with_a_key_keeps_its_last_key_and_its_total(task, make_worker, collect):
+    names, seen = ["a", "b", "c", "d"], []
+
+    @task
+    def long():
+        for name in checkpointed(collect(names), key=str):
+            seen.append((name, get_checkpointer().progress))
+            names.remove(name)
+            names.extend([f"x{name}1", f"x{name}2"])
+            worker.context.table.worker.stopping = True
+
+    result, worker = long.delay(), make_worker()
+    while worker.step():
+        worker.context.table.worker.stopping = False
+    assert (result.state, seen) == ("SUCCESS", [("a", None), ("b", 0.25), ("c", 0.5), ("d", 0.75)])
+
+
 # A state never runs ahead of the work
 
 
@@ -103,6 +248,7 @@ def test_a_task_can_tell_a_cancel_from_a_yield(
         (lambda ids: list(checkpointed([n for n in ids if n])), "this list may have other items"),
         (lambda ids: list(checkpointed(iter(ids))), "name their key"),
         (lambda ids: [ids.pop() for _ in checkpointed(ids)], "must not add items"),
+        (lambda ids: [ids.append(9) for _ in checkpointed(ids, key=int)], "must not add items"),
         (lambda ids: list(checkpointed(ids, key=int)), "key 1 follows 2"),
         (lambda ids: [*checkpointed(ids), *checkpointed(ids)], "only one such loop"),
         (lambda ids: [checkpoint(1), *checkpointed(ids)], "only one such loop"),
@@ -362,7 +508,7 @@ def test_a_job_keeps_its_lock_while_its_tenant_is_paused(locked, make_worker, co
     assert "".join(locked.order) == "aaabbb"
 
 
-def test_a_job_whose_permit_was_deleted_does_not_resume_beside_another(locked, make_worker, redis):
+def test_a_job_whose_permit_was_deleted_starts_over_after_another(locked, make_worker, redis):
     worker = make_worker()
     locked.delay("a")
     worker.step()
@@ -370,7 +516,195 @@ def test_a_job_whose_permit_was_deleted_does_not_resume_beside_another(locked, m
     redis.client.delete("strategies:running")
     locked.apply_async(["b"], queue="high")
     run_out(make_worker("high,jobs", slots=2))
-    assert "".join(locked.order) == "abbbaa"
+    assert "".join(locked.order) == "abbbaaa"
+
+
+@pytest.mark.parametrize("how", ["retry", "requeue", "failure"])
+@pytest.mark.parametrize(
+    ("rule", "expected"), [({"to": 1}, "012"), ({"to": 2}, "12"), ({"rate": "99/s"}, "12")]
+)
+def test_a_job_that_has_given_up_its_lock_starts_over(
+    task, clock, make_worker, command, how, rule, expected
+):
+    done = []
+
+    @limit(**rule)
+    def sync():
+        for step in checkpointed(range(3)):
+            done.append(str(step))
+            if len(done) == 2:
+                if how == "failure":
+                    raise OSError
+                stop_halfway(how, long, worker)
+
+    long, worker = task(sync, acks_late=True), make_worker()
+    long.apply_async(task_id="a")
+    worker.run_for(clock, 1)
+    if how == "failure":
+        command("jobs retry a -f")
+    worker.run_for(clock, 1)
+    assert "".join(done) == "01" + expected
+
+
+def test_a_void_state_stays_void_while_the_job_keeps_its_new_lock(task, clock, make_worker):
+    seen = []
+
+    @task
+    @limit(to=1)
+    def long():
+        seen.append(last_checkpoint())
+        if len(seen) == 1:
+            checkpoint("halfway")
+            raise long.retry(countdown=0)
+        if len(seen) == 2:
+            raise Backoff(1)
+
+    long.delay()
+    make_worker().run_for(clock, 3)
+    assert seen == [None] * 3
+
+
+def test_a_stock_worker_starts_a_job_over_that_had_a_lock(app, task, make_worker, redis, command):
+    done = []
+
+    @task
+    @limit(to=1)
+    def long():
+        worker.context.table.worker.stopping = True
+        done.extend(checkpointed(range(3)))
+
+    result, worker = long.delay(), make_worker()
+    worker.step()
+    worker.stop()
+    command("rollback --queue jobs")
+    request = {"id": result.id, "properties": json.loads(redis.client.rpop("jobs"))["properties"]}
+    build_tracer("long", long, app=app)(result.id, (), {}, request)
+    assert done == [0, 0, 1, 2]
+
+
+def test_a_job_does_not_yield_once_its_lock_has_run_out(task, make_worker):
+    @task
+    @limit(to=1, duration=10)
+    def long():
+        worker.slots[0].delivery.started_at -= 11
+        list(checkpointed(range(3)))
+
+    long.delay()
+    worker = make_worker()
+    assert run_with_a_yield_at_each_checkpoint(worker) == 1
+
+
+# No job waits with a place that another could use
+
+
+@pytest.fixture
+def park(app, make_worker):
+    """Let the job ``a`` yield with a place in some limits, and publish ``b`` of another task to the queue ``high``."""
+
+    def define(name, limits):
+        def sync():
+            order.extend(name for _ in checkpointed(range(3)))
+
+        for decorator in limits:
+            sync = decorator(sync)
+        return app.task(sync, name=f"sync_{name}", shared=False, lazy=False, resumable=True)
+
+    def park(*limits, other_tenant="b"):
+        first, second = define("a", limits), define("b", limits[:1])
+        worker = make_worker(**FAIR)
+        first.apply_async(**of("a"))
+        signals.task_prerun.connect(
+            stop := lambda **_: setattr(worker.context.table.worker, "stopping", True)
+        )
+        worker.step()
+        signals.task_prerun.disconnect(stop)
+        worker.stop()
+        second.apply_async(queue="high", **of(other_tenant))
+        return order
+
+    order = []
+    return park
+
+
+def pass_time(worker, clock, seconds):
+    for _ in range(seconds // 5):
+        worker.run_for(clock, 5)
+        worker.context.store.reconcile_running()
+    worker.drain()
+
+
+@pytest.mark.parametrize("key", [None, lambda: "host"], ids=["whole", "keyed"])
+@pytest.mark.parametrize(
+    ("hold", "end"),
+    [
+        ("pause --tenant a", "resume --tenant a"),
+        ("pause --queue jobs", "resume --queue jobs"),
+        ("pause --task sync_a", "resume --task sync_a"),
+        (None, None),
+    ],
+)
+def test_a_job_that_cannot_resume_loses_its_lock_to_one_that_can_start(
+    park, clock, make_worker, command, hold, end, key
+):
+    """Without a command, the job's queue has no worker."""
+    order = park(limit(to=1, name="lock", key=key))
+    if hold:
+        command(hold)
+    worker = make_worker("high,jobs" if hold else "high")
+    pass_time(worker, clock, 10)
+    assert order == ["a"]
+    pass_time(worker, clock, 10)
+    assert "".join(order) == "abbb"
+    if end:
+        command(end)
+    make_worker().run_for(clock, 2)
+    assert "".join(order) == "abbbaaa"
+
+
+def test_a_job_keeps_its_lock_from_one_that_is_paused_too(park, clock, make_worker, command):
+    order, worker = park(limit(to=1, name="lock"), other_tenant="a"), make_worker("high")
+    worker.drain()
+    command("pause --tenant a")
+    pass_time(worker, clock, 30)
+    command("resume --tenant a")
+    make_worker("high,jobs").run_for(clock, 2)
+    assert "".join(order) == "aaabbb"
+
+
+def test_a_job_that_has_lost_only_a_place_among_several_resumes(park, clock, make_worker, command):
+    order = park(limit(to=2, name="api"), limit(to=1, key=lambda: "account"))
+    command("limit --task api --to 1")
+    pass_time(make_worker("high"), clock, 20)
+    make_worker().drain()
+    assert "".join(order) == "abbbaa"
+
+
+def test_a_job_that_only_lacks_a_slot_keeps_its_lock_for_an_hour(park, clock, make_worker):
+    order, busy, worker = park(limit(to=1, name="lock")), make_worker(), make_worker("high")
+    for seconds, expected in ((0, "a"), (3590, "a"), (10, "abbb")):
+        worker.drain()
+        clock.advance(seconds)
+        busy.context.store.reconcile_running()
+        worker.drain()
+        assert "".join(order) == expected
+
+
+def test_a_long_backoff_of_one_key_leaves_a_shared_limit_to_the_others(task, clock, make_worker):
+    done = []
+
+    @task
+    @limit(to=1, name="export")
+    @limit(rate="99/s", key=str)
+    def long(name):
+        checkpoint(last_checkpoint(0) + 1)
+        if name == "a":
+            raise Backoff(3000)
+        done.append(name)
+
+    long.delay("a")
+    long.delay("b")
+    pass_time(make_worker(), clock, 20)
+    assert done == ["b"]
 
 
 # One copy goes on

@@ -37,6 +37,7 @@ from celery_strategies.broker.models.queues import (
     INDEFINITELY,
     STARVATION_REMEDY,
     STARVATION_SECONDS,
+    Admission,
     Backlog,
     QueueOptions,
     TaskLimit,

@@ -31,6 +31,8 @@ class Checkpoint(NamedTuple):
     run_time: float | None = None
     #: Whether the task has had its ``SoftTimeLimitExceeded``. Counts only together with ``run_time``.
     has_soft_timed_out: bool = False
+    #: Whether the state was reached under a lock. It is then void unless the job has kept that.
+    is_locked: bool = False
 
     @property
     def has_yielded(self) -> bool:

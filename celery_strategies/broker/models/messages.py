@@ -59,7 +59,7 @@ class UniqueClaim(NamedTuple):
         return cls(match[1], match[2], cast("UniqueMode", match[3])) if match else None
 
 
-#: The message property with the Unix time at which a job first raised ``Backoff``.
+#: The message property with the Unix time at which a job first raised ``Backoff``, since it last made progress.
 BACKOFF_SINCE_PROPERTY = "backoff_since"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
+from enum import IntEnum
 from typing import Any, NamedTuple
 
 from celery_strategies.settings import LimitRule
@@ -53,6 +54,21 @@ class TaskLimit(NamedTuple):
     def is_keyed(self) -> bool:
         """Whether the name ends with a key, as in ``sync[acme]``."""
         return self.name.endswith("]")
+
+    @property
+    def is_lock(self) -> bool:
+        """Whether the task relies on running alone."""
+        return self.rule.concurrency == 1
+
+
+class Admission(IntEnum):
+    """Whether a job has acquired its task limits."""
+
+    #: The reservation has ended, and the job is throttled in Redis.
+    REFUSED = 0
+    ADMITTED = 1
+    #: The job may start, but has not kept one of its locks since an earlier run, if it had one.
+    WITH_NEW_LOCK = 2
 
 
 def serialize_rule(rule: LimitRule) -> dict[str, float]:

@@ -10,6 +10,7 @@ from functools import lru_cache
 from typing import Any
 
 from celery_strategies.broker.models import (
+    Admission,
     Competition,
     DeliveryTag,
     Disposal,
@@ -128,13 +129,10 @@ class ReservationOperations(BaseStore):
         limits: Iterable[TaskLimit],
         *,
         resumes: bool = False,
-    ) -> bool:
+    ) -> Admission:
         """Acquire all of a reserved job's task limits, or none.
 
         A job that *resumes* after a yield has paid for its start already, and is charged to no rate.
-
-        Returns:
-            True if the job may start. Otherwise the reservation has ended, and the job is throttled in Redis.
         """
         requests = [
             {
@@ -147,7 +145,7 @@ class ReservationOperations(BaseStore):
             for limit in limits
         ]
         arguments = (tag.encode(), json.dumps(requests), int(resumes))
-        return bool(self.run_script("acquire_limits", *arguments))
+        return Admission(self.run_script("acquire_limits", *arguments))
 
     def start_unique(self, tag: DeliveryTag) -> bool | str:
         """Free the unique key of a job that is about to start.
@@ -198,6 +196,7 @@ class ReservationOperations(BaseStore):
         properties: str | None = None,
         competition: Competition | None = None,
         has_state: bool = True,
+        has_advanced: bool = False,
     ) -> tuple[Verdict, str | None]:
         """Save a running job's checkpoint, and ask whether the job may go on.
 
@@ -208,12 +207,13 @@ class ReservationOperations(BaseStore):
             properties: For the job's record, if they have changed. From ``encode_properties``.
             competition: Given if the job is ready to yield.
             has_state: Whether the job could resume from its checkpoint.
+            has_advanced: Whether it has resumed, and got further. Earlier crashes then no longer count.
 
         Returns:
             The verdict, and for ``YIELD`` the queue of the job that waits.
         """
         arguments: list[Any] = [tag.encode(), number, task_id.encode(errors="replace"), properties]
-        arguments.append(int(has_state))
+        arguments += (int(has_state), int(has_advanced))
         if competition:
             time_slice, queues, strategy, across_queues = competition
             arguments += (time_slice * 1000, strategy, int(across_queues))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 
 from tests.checker.checks.scheduling import find_governed_runs, get_limit_key
 from tests.checker.events import Event, Job
@@ -31,6 +31,49 @@ def _may_have_copies(history: History, job: Job) -> bool:
     return any(map(history.may_be_duplicate, history.runs_by_job[job.id]))
 
 
+def _get_lock(history: History, job: Job) -> Hashable:
+    """Return the task limit with a concurrency of 1 that a job runs under, or None."""
+    limit = history.config.limit
+    is_lock = limit and limit.is_on_task and limit.to == 1
+    return get_limit_key(history, job) if is_lock else None
+
+
+def _find_restart(history: History, run: Run) -> float:
+    """Return when a job has last started over up to a run, because it may have lost its lock. Otherwise 0."""
+    if _get_lock(history, run.job) is None and run.job.task != "debounced":
+        return 0
+    restarts = [
+        second.start
+        for first, second in itertools.pairwise(history.runs_by_job[run.job.id])
+        if not second.state
+        and second.start <= run.start
+        and (first.losses or not first.has_yielded or _has_lost_lock(history, first, second))
+    ]
+    return max(restarts, default=0)
+
+
+def _has_lost_lock(history: History, first: Run, second: Run) -> bool:
+    """Return whether another job has had the lock between two runs of a job."""
+    lock = _get_lock(history, first.job)
+    return lock is not None and any(
+        first.end < other.start < second.fetched_at
+        and other.job != first.job
+        and _get_lock(history, other.job) == lock
+        for other in find_governed_runs(history)
+    )
+
+
+def check_states_end_with_locks(history: History) -> Iterator[Violation]:
+    """A job does not resume after another has had its lock."""
+    for job in (job for job in _select_jobs(history) if not _may_have_copies(history, job)):
+        for first, second in itertools.pairwise(history.runs_by_job[job.id]):
+            if second.state and not first.lost_lease and _has_lost_lock(history, first, second):
+                message = (
+                    f"{job.id} resumed after step {second.state}, although it had lost its lock"
+                )
+                yield Violation("void state", message, (job.id,))
+
+
 def check_no_skipped_step(history: History) -> Iterator[Violation]:
     """A run starts with a state that an earlier run has reached."""
     for job in _select_jobs(history):
@@ -43,11 +86,12 @@ def check_no_skipped_step(history: History) -> Iterator[Violation]:
 
 
 def check_no_repeated_step(history: History) -> Iterator[Violation]:
-    """A step is repeated only if a death or a lost lease has hit one of the two runs."""
+    """A step is repeated only if a death or a lost lease has hit one of the two runs, or the job has lost its lock."""
     for job in (job for job in _select_jobs(history) if not _may_have_copies(history, job)):
         for first, second in itertools.combinations(history.runs_by_job[job.id], 2):
             is_repeated = first.steps and second.state < _get_state(first.steps[-1])
-            if is_repeated and not (first.losses or second.lost_lease):
+            has_restarted = first.start < _find_restart(history, second)
+            if is_repeated and not (first.losses or second.lost_lease or has_restarted):
                 message = f"{job.id} repeated step {second.state + 1} without a fault"
                 yield Violation("repeated step", message, (job.id, first.worker))
 
@@ -63,8 +107,10 @@ def check_saved_states(history: History) -> Iterator[Violation]:
             if each.text in ("continue", "yield") and not any(map(get_span(each).overlaps, lossy))
         ]
         for run in history.runs_by_job[job.id]:
+            since = _find_restart(history, run)
             saved = max(
-                (_get_state(each) for each in saves if each.time < run.fetched_at), default=0
+                (_get_state(each) for each in saves if since < each.time < run.fetched_at),
+                default=0,
             )
             if run.state < saved:
                 message = f"{job.id} resumed after step {run.state}, but had saved {saved}"

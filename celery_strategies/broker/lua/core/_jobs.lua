@@ -7,7 +7,7 @@
 --   tag             the delivery tag of its last reservation
 --   member          its member of a sorted set: see jobs.file()
 --   unique          its claim to a unique key: see _unique.lua
---   crashes         how many processes have died while they ran it
+--   crashes         how many processes have died while they ran it, since it last made progress
 --   for_kombu       true if it goes to Kombu's list when it is due
 --   front           true if it leaves the outbox for the front of that list
 --   unknown_since   since when only workers that do not know its task have fetched it (ms)

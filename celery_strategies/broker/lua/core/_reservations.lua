@@ -4,7 +4,7 @@
 --   job            the reference to its record
 --   subqueue       where the job waited; absent if it came straight from Kombu's list
 --   limits         ids of the limits that count the job as running
---   admitted       true once the job has acquired its task limits
+--   admitted       the reply of acquire_limits.lua, once the job has acquired its task limits
 --   limit_expiry   for limits with a duration: the time (ms) at which the job stops counting
 --   costs          for limits with a cost: the units that the start has used up
 --   unique         the job's claim to a unique key
@@ -17,6 +17,7 @@
 --   detached       true if the job had started when its worker lost the lease; see unregister.lua
 --   checkpoint     the number of the last call that has saved a checkpoint
 --   has_state      true if the job would resume, and not start over; see _permits.lua
+--   waits          see _permits.lua
 --   charged_at     when the job has last used a turn to keep its slot (ms); see _preemption.lua
 --   suspect, isolated   see admit_suspect.lua
 -- Until the job is acked early, the worker's hash also has a field that is named by the delivery tag.

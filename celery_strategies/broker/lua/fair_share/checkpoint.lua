@@ -1,7 +1,8 @@
 -- Save a running job's checkpoint, and tell the job whether to go on.
 -- ARGV: prefix, delivery tag, number of this call for the job, task id, the record's new `properties` (optional),
---   1 if that has a state, then if the job is ready to yield: time slice (ms), the worker's strategy, 1 if
---   priorities count across queues, and for each of the worker's queues in rank order: name, priorities (as '0369')
+--   1 if that has a state, 1 if that is past the one from which the job has resumed, then if the job is ready to
+--   yield: time slice (ms), the worker's strategy, 1 if priorities count across queues, and for each of the worker's
+--   queues in rank order: name, priorities (as '0369')
 -- Returns: {Verdict in `models`}, and after YIELD the queue of the job that waits, if it is for one
 -- Safe to repeat: a call that arrives after a later one saves nothing, and a job that was told to yield is told again.
 local call = require('commands').call
@@ -11,8 +12,8 @@ local keys = require('keys')
 local queues = require('queues')
 local reservations = require('reservations')
 
-local tag, number, task_id, properties, time_slice_ms = ARGV[2], tonumber(ARGV[3]), ARGV[4], ARGV[5], tonumber(ARGV[7])
-local FIRST_QUEUE_ARGUMENT = 10
+local tag, number, task_id, properties, time_slice_ms = ARGV[2], tonumber(ARGV[3]), ARGV[4], ARGV[5], tonumber(ARGV[8])
+local FIRST_QUEUE_ARGUMENT = 11
 
 -- Return whether an operator has paused the tenant of a reserved job, or has limited it to fewer jobs than it runs.
 -- A job that would keep a shared limit from all other tenants meanwhile runs on instead.
@@ -30,7 +31,7 @@ end
 local reservation = reservations.find(tag)
 local job = reservation and reservations.get_job(reservation)
 if job and properties ~= '' and number > (reservation.checkpoint or 0) then
-  job.properties = properties
+  job.properties, job.unknown_since, job.crashes = properties, nil, ARGV[7] == '0' and job.crashes or nil
   jobs.save(job)
   reservation.checkpoint, reservation.has_state = number, ARGV[6] == '1' or nil
   reservations.save(reservation)
@@ -48,7 +49,7 @@ elseif not time_slice_ms or reservation.detached then
   return { models.Verdict.CONTINUE }
 end
 
-local selection = { strategy = ARGV[8], across_queues = ARGV[9] == '1' }
+local selection = { strategy = ARGV[9], across_queues = ARGV[10] == '1' }
 for i = FIRST_QUEUE_ARGUMENT, #ARGV, 2 do
   selection[#selection + 1] = { queue = ARGV[i], priorities = ARGV[i + 1] }
 end

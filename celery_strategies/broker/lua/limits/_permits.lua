@@ -2,20 +2,33 @@
 -- Otherwise another job could run between two parts of a job under limit(to=1).
 --
 -- Such a job waits in a subqueue of its own, which owns the permits. However the job leaves that subqueue, by a fetch,
--- a purge or a rollback, the permits therefore go with it or are freed.
+-- a purge or a rollback, the permits therefore go with it or are freed. The queue's state hash has an entry for it:
+--   job, limits       the reference to its record, and the ids of the limits
+--   is_delayed        true if a slot has put the job back, for a pause or a back-off
+--   waits             by limit id: `since` when another job has wanted the permit, and its `patience` (ms)
+--
+-- A freed permit leaves the job's reference in `last_holder`, and the limit's next start deletes that. So a job can
+-- tell whether its lock has been another's: see acquire_limits.lua.
+local clock = require('clock')
 local commands = require('commands')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
+local queues = require('queues')
 local running = require('running')
 
 local call = commands.call
 
 local permits = {}
 
+-- For how long a job may keep a permit from one that could start: if it is held back, or if it only lacks a slot.
+local HELD_BACK_MS, CROWDED_OUT_MS = 10000, 3600000
+-- How many of a queue's waiters are asked whether they could start.
+local MAX_WAITERS = 20
+
 -- Move the permits of a reservation to a new subqueue, and return that. The caller must push the job to it.
 -- Returns nil if the job has no permits, or no state to resume from.
-function permits.keep(reservation)
+function permits.keep(reservation, is_delayed)
   local tenant = ids.parse_subqueue(reservation.subqueue)
   local owner, kept, others = ids.resume_limit(reservation.queue, reservation.tag), {}, {}
   for _, limit_id in ipairs(reservation.has_state and reservation.limits or {}) do
@@ -31,7 +44,9 @@ function permits.keep(reservation)
     running.remove(limit_id, tenant, reservation.tag)
     running.add(limit_id, tenant, owner)
   end
-  call('HSET', keys.state(reservation.queue), owner, cjson.encode(kept))
+  local waits = not reservation.admitted and reservation.waits or {}
+  local entry = { job = reservation.job, limits = kept, is_delayed = is_delayed, waits = waits }
+  call('HSET', keys.state(reservation.queue), owner, cjson.encode(entry))
   reservation.limits = others
   return ids.throttled_subqueue(tenant, owner)
 end
@@ -46,33 +61,86 @@ function permits.has_shared(reservation)
   end
 end
 
--- Free the permits of such a subqueue, and return the ids of their limits.
+-- Free one permit. Returns false if the job has lost it: to review(), or because keys were deleted from outside.
+local function free(limit_id, tenant, owner, entry)
+  limits.mark_changed(limit_id)
+  return running.remove(limit_id, tenant, owner)
+    and call('SET', keys.last_holder(limit_id), entry.job, 'PX', clock.DAY_MS)
+end
+
+-- Return the entry of a job that waits with permits, or nil.
+local function get_entry(queue, owner)
+  return commands.decode(call('HGET', keys.state(queue), owner), keys.state(queue))
+end
+
+-- Free the permits of such a subqueue, and return its entry with those that the job still had.
 function permits.free(queue, subqueue)
   local tenant, owner = ids.parse_subqueue(subqueue)
-  local key, freed = keys.state(queue), {}
-  for _, limit_id in ipairs(commands.decode(call('HGET', key, owner), key) or {}) do
-    -- If the set of running jobs was deleted from outside, another job may have the permit by now.
-    freed[#freed + 1] = running.remove(limit_id, tenant, owner) and limit_id or nil
-    limits.mark_changed(limit_id)
+  local entry, freed = get_entry(queue, owner) or {}, {}
+  for _, limit_id in ipairs(entry.limits or {}) do
+    freed[#freed + 1] = free(limit_id, tenant, owner, entry) and limit_id or nil
   end
-  call('HDEL', key, owner)
-  return freed
+  call('HDEL', keys.state(queue), owner)
+  entry.limits = freed
+  return entry
 end
 
 -- Give the result of free() to the new reservation of the same job. No rate is charged again.
-function permits.restore(reservation, tag, limit_ids)
+function permits.restore(reservation, tag, entry)
   reservation.limits, reservation.costs, reservation.has_state = reservation.limits or {}, {}, true
-  for _, limit_id in ipairs(limit_ids) do
+  reservation.waits = entry.waits
+  for _, limit_id in ipairs(entry.limits) do
     running.add(limit_id, ids.parse_subqueue(reservation.subqueue), tag)
     table.insert(reservation.limits, limit_id)
     reservation.costs[limit_id] = 0
   end
 end
 
+-- Return whether a tenant's jobs cannot start in a queue soon, however many of the running jobs end.
+local function is_held_back(queue, tenant)
+  local options = queues.get_options(queue) or {}
+  for _, limit_id in ipairs({ ids.queue_limit(queue), unpack(queues.get_tenant_limits(queue, tenant, options)) }) do
+    local state = limits.get_state(limit_id, options)
+    if state.concurrency == 0 or state.available_at > clock.now_ms + HELD_BACK_MS then
+      return true
+    end
+  end
+  return call('EXISTS', keys.consumers(queue)) == 0
+end
+
+-- Return whether a job that is not held back waits for a place in a limit.
+local function is_wanted(limit_id)
+  local state = limits.get_state(limit_id)
+  local is_contested = state.saturated and not state.is_halted
+  for _, queue in ipairs(is_contested and call('SMEMBERS', keys.blocked_queues(limit_id)) or {}) do
+    for _, waiter in ipairs(call('ZRANGE', keys.wait_list(queue, limit_id), 0, MAX_WAITERS - 1)) do
+      if not is_held_back(queue, (ids.parse_subqueue(select(2, ids.parse_waiter(waiter))))) then
+        return true
+      end
+    end
+  end
+end
+
 -- Return whether `owner`, which stands for a delivery tag among a limit's running jobs, is a job that waits to resume.
-function permits.is_kept(owner)
+-- Frees the permit if the job has kept it from another for too long.
+function permits.review(limit_id, tenant, owner)
   local queue = owner:match('^resume:(.*)' .. constants.ID_SEPARATOR)
-  return queue ~= nil and call('HEXISTS', keys.state(queue), owner) == 1
+  local entry = queue and get_entry(queue, owner)
+  if not entry then
+    return false
+  end
+  local patience = (entry.is_delayed or is_held_back(queue, tenant)) and HELD_BACK_MS or CROWDED_OUT_MS
+  local wait = entry.waits[limit_id]
+  if not is_wanted(limit_id) then
+    wait = nil
+  elseif not wait or wait.patience ~= patience then
+    wait = { patience = patience, since = clock.now_ms }
+  elseif clock.now_ms - wait.since >= patience then
+    free(limit_id, tenant, owner, entry)
+  end
+  entry.waits[limit_id] = wait
+  call('HSET', keys.state(queue), owner, cjson.encode(entry))
+  return true
 end
 
 return permits

@@ -49,9 +49,9 @@ function running.remove(limit_id, tenant, tag)
   return call('ZREM', keys.running, member, overall or member) > 0
 end
 
--- Return the limit id and the delivery tag in a member of the set, or nils if it is malformed.
+-- Return the limit id, the tenant and the delivery tag in a member of the set, or nils if it is malformed.
 function running.parse(member)
-  return member:match('^(.*)%z%Z*%z(%Z*)$')
+  return member:match('^(.*)%z(%Z*)%z(%Z*)$')
 end
 
 -- Return the ids of the limits that begin with a prefix, once for each of their running jobs.

@@ -4,7 +4,7 @@
 -- A job that resumes has paid for its start. It is charged to no rate, and goes before the jobs that wait.
 -- ARGV: prefix, delivery tag, limits (JSON array of {id, rule, per_worker, duration_ms, cost}; see TaskLimit in
 --   `models`), 1 if the job resumes after a yield
--- Returns: 1 if the job may start; 0 if it is throttled, or the reservation had ended
+-- Returns: an Admission in `models`
 -- Safe to repeat: a job that was admitted is admitted again.
 local call = require('commands').call
 local clock = require('clock')
@@ -29,7 +29,7 @@ local reservation, requests = reservations.find(ARGV[2]), cjson.decode(ARGV[3])
 if not reservation then
   return 0
 elseif reservation.admitted then
-  return 1 -- A repeated call. The job may be running, and its limits may have closed or expired since.
+  return reservation.admitted -- A repeated call. The job may be running, and its limits may have closed since.
 end
 local resumes = ARGV[4] == '1' or reservation.has_state
 local queue, priority = reservation.queue, reservation.priority
@@ -177,7 +177,15 @@ if #to_acquire > 0 or next(expiry) then
   -- If the job is requeued, it goes before the jobs that wait for this limit.
   reservation.subqueue = ids.throttled_subqueue(tenant, throttled_by or to_acquire[1].id)
 end
-reservation.admitted, reservation.costs = true, next(charged) and charged or nil
+local admission = models.Admission.ADMITTED
+for _, request in ipairs(requests) do
+  local is_lock = request.rule.concurrency == 1
+  local holder = (is_lock or resumes) and call('GETDEL', keys.last_holder(request.id))
+  if is_lock and holder ~= reservation.job then
+    admission, reservation.has_state = models.Admission.WITH_NEW_LOCK, nil
+  end
+end
+reservation.admitted, reservation.costs = admission, next(charged) and charged or nil
 reservations.save(reservation)
 reservations.plan_refresh(reservation)
-return 1
+return admission
