@@ -43,7 +43,7 @@ class FakeWorker:
         return self.store.fetch(self.info.name, slot, queues, self.info.strategy, ack=ack)
 
     def acquire(self, reservation: Reservation, limit: TaskLimit) -> bool:
-        return self.store.acquire_limits(reservation.tag, [limit])
+        return bool(self.store.acquire_limits(reservation.tag, [limit]))
 
 
 @pytest.fixture
