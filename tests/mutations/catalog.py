@@ -34,12 +34,12 @@ MUTATIONS = {
         "previous and acked_tag == ''",
     ),
     "long-jobs-shut-their-queue-out": Mutation(
-        "broker/lua/core/fetch.lua", "math.min(count, demand), demand < count", "count, false"
+        "broker/lua/core/fetch.lua", "(count > lowest or had_slot)", "had_slot"
     ),
     "demand-ignores-own-jobs": Mutation(
         "broker/lua/fair_share/_least_busy.lua",
-        "return own + math.floor(",
-        "return 0 * math.floor(",
+        "own + math.floor(",
+        "math.floor(",
     ),
     "recovery-drops-unstarted-job": Mutation(
         "broker/lua/core/unregister.lua",
