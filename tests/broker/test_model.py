@@ -132,7 +132,7 @@ class RandomRun(LongJobSimulation):
     steps = STEPS
 
     def __init__(self, store: SimulatedStore, random: Random) -> None:
-        options = {f"q{n}": draw_options(random) for n in range(random.choice([1, 1, 2, 3]))}
+        options = self.draw_queues(random)
         first = Worker("first", random.choice(STRATEGIES))
         second = Worker("second", random.choice(STRATEGIES), is_standby=random.random() < 0.2)
         for worker in (first, second):
@@ -152,6 +152,10 @@ class RandomRun(LongJobSimulation):
         self.has_purged = False
         self.repeats_ids = self.chance(0.5)
         self.late_acks = draw_subset(random, [True, True, False], 2)
+
+    @staticmethod
+    def draw_queues(random: Random) -> dict[str, QueueOptions]:
+        return {f"q{n}": draw_options(random) for n in range(random.choice([1, 1, 2, 3]))}
 
     def draw_actions(self) -> dict[Callable[[], None], float]:
         """Return the actions of this run, with their weights."""
@@ -705,6 +709,32 @@ class LongJobRun(RandomRun):
         }
 
 
+class BusyQueuesRun(RandomRun):
+    """A short run in which queues with backlogs compete for few slots under ``least_busy``, and so borrow them."""
+
+    steps = 70
+
+    def __init__(self, store: SimulatedStore, random: Random) -> None:
+        super().__init__(store, random)
+        self.tasks, self.claims, self.concurrencies = [()], [None], [None]
+        for worker in self.workers:
+            worker.strategy = "least_busy"
+
+    @staticmethod
+    def draw_queues(random: Random) -> dict[str, QueueOptions]:
+        kinds = [QueueOptions(), FAIR, replace(FAIR, share_by_time=True)]
+        return {f"q{n}": random.choice(kinds) for n in range(random.choice([2, 3]))}
+
+    def draw_actions(self) -> dict[Callable[[], None], float]:
+        return {
+            self.step_slot: 20,
+            self.fill_slots: 3,
+            self.publish_jobs: 10,
+            self.pass_time: 8,
+            self.reach_checkpoints: 3,
+        }
+
+
 class FairShareRun(Simulation):
     """Tenants with a constant backlog, whose starts or run times must be proportional to their weights."""
 
@@ -786,6 +816,11 @@ def run_seed(kind: type[RandomRun | FairShareRun], store: SimulatedStore, seed: 
         options = [f"{queue}: {each.encode()}" for queue, each in simulation.model.options.items()]
         print(f"MODEL_SEEDS={seed}", *options, *simulation.history[-HISTORY_LINES:], sep="\n")
         raise
+
+
+def test_busy_queues_follow_the_model(store: SimulatedStore):
+    for seed in SEEDS[::4]:
+        run_seed(BusyQueuesRun, store, seed)
 
 
 def test_long_jobs_follow_the_model(store: SimulatedStore):

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.waiting import wait_until
+
 
 @pytest.fixture
 def backlog(send):
@@ -84,3 +86,20 @@ def test_a_tenant_at_its_cap_leaves_slots_to_others(app, send, make_worker, log)
     worker.finish(0)
     worker.drain()
     assert log.read()[2:] == ["w0 done", "w1", "w1 done"]
+
+
+def test_long_jobs_and_a_flood_in_another_queue_do_not_shut_a_tenant_out(
+    app, send, start_worker, log
+):
+    app.conf.strategies_fair_share = True
+    start_worker(
+        "jobs,bulk", "-c", "4", strategies_fair_share=True, strategies_strategy="least_busy"
+    )
+    for name in "xyz":
+        send(name, "jobs", "work", 600, tenant=name)
+    log.wait(3)
+    send("flood " * 200, "bulk", "work", 0.2, tenant="flood")
+    log.wait(4)
+    send("q1 q2 q3", tenant="quiet")
+    wait_until(lambda: "q3" in log.read(), "the quiet tenant's jobs start")
+    assert log.read().count("flood") < 100
