@@ -27,7 +27,7 @@ class FairShareError(StrategiesError, ValueError):
 
 
 class LimitError(StrategiesError, ValueError):
-    """A limit's ``key`` or ``cost`` callable failed for a job, which is kept as failed. Also from ``settle_cost``."""
+    """A limit's ``key`` or ``cost`` callable failed for a job, or a call of ``settle_cost`` is invalid."""
 
 
 class UniqueKeyError(StrategiesError, ValueError):

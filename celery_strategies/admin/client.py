@@ -378,7 +378,8 @@ class Client:
 
         Args:
             selector: The jobs to retry. Only failed jobs are considered.
-            start_over: Discard what a job has saved with `checkpoint()`. By default, the job resumes from there.
+            start_over: Discard what a job has saved with `checkpoint()`. By default, the job resumes from there,
+                unless its task has a limit of 1.
             dry_run: Count the jobs, and change nothing.
             on_progress: Called now and then with the number of jobs changed so far.
 

@@ -247,7 +247,7 @@ def errors(client: Client, max_rows: int, as_json: bool, **conditions: Any) -> N
 def retry(client: Client, start_over: bool, **options: Any) -> None:
     """Give failed jobs one more attempt, at the back of their queues.
 
-    A job that has called checkpoint() resumes from its saved state.
+    A job that has called checkpoint() resumes from its saved state, unless its task has a limit of 1.
     """
     question = "Retry {} from the start?" if start_over else "Retry {}?"
     operation = partial(client.retry, start_over=start_over)

@@ -47,7 +47,7 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
     Args:
         items: An iterable or an asynchronous iterable.
         key: Returns a value that identifies an item, and that increases from item to item, such as an id or a file
-            name. A job that resumes reads the items again, up to the value of the last finished one.
+            name. It must never change. A job that resumes reads the items again, up to the last finished one.
         total: The number of items, for the progress. By default their `len()`, if they have one, or the count of a
             queryset. A job that resumes keeps the number of its first run.
         batch_size: The number of rows that a resumable task reads from a queryset at once.
