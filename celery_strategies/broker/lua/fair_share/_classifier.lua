@@ -71,11 +71,8 @@ function Batch:add(message)
   local job = jobs.create(queue, priority, message, envelope)
   job.state, job.subqueue, job.unsorted = models.RecordState.QUEUED, tenant, not self.options.tenant_header or nil
   jobs.save(job)
-  if
-    retried_in
-    and retried_in == ids.sequence(queue, priority, tenant)
-    and queues.keeps_order(self.options, tenant)
-  then
+  local is_returning = retried_in and retried_in == ids.sequence(queue, priority, tenant)
+  if is_returning and queues.keeps_order(self.options, tenant) then
     self:flush()
     fair_share.record_weight(queue, priority, tenant, weight, true)
     if subqueues.insert(queue, priority, tenant, { job.ref }, { front = true }) then
@@ -101,39 +98,24 @@ local function from_end(n)
   return ('-%d'):format(n)
 end
 
--- Return an iterator over chunks of up to `limit` messages in all, from the oldest end of one of Kombu's lists. A chunk
--- has its oldest message last. Chunks grow while the messages are small.
-local function read_oldest(list, limit)
+-- Add up to `limit` of the oldest messages of one of Kombu's lists to a batch, and return their number. Reads them in
+-- chunks, which grow while the messages are small. Stops early when the byte budget is spent.
+local function fill_batch(batch, list, limit)
   local count, size = 0, 1
-  return function()
-    if count >= limit then
-      return nil
-    end
+  repeat
     local first, last = from_end(math.min(count + size, limit)), from_end(count + 1)
     local chunk = commands.call_list('LRANGE', list, first, last) or {}
-    count, size = count + #chunk, math.min(2 * size, MAX_READ)
-    for i = 1, #chunk do
-      size = #chunk[i] > MAX_SMALL_BYTES and 1 or size
-    end
-    return chunk[1] and chunk
-  end
-end
-
--- Add up to `limit` of a list's oldest messages to a batch, and return their number. Stops early when the byte budget
--- is spent.
-local function fill_batch(batch, list, limit)
-  local count = 0
-  for chunk in read_oldest(list, limit) do
-    for i = #chunk, 1, -1 do
+    size = math.min(2 * size, MAX_READ)
+    for i = #chunk, 1, -1 do -- The oldest message is the last.
       local message = chunk[i]
       batch:add(message)
-      count = count + 1
+      count, size = count + 1, #message > MAX_SMALL_BYTES and 1 or size
       budget.spend(message)
       if not budget.has_remaining() then
         return count
       end
     end
-  end
+  until #chunk == 0 or count >= limit
   return count
 end
 
