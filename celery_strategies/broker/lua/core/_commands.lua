@@ -52,6 +52,15 @@ function commands.call_list(command, key, ...)
   return false
 end
 
+-- Set a field of a hash, or delete it if `value` is nil or false.
+function commands.set_or_delete(key, field, value)
+  if value then
+    commands.call('HSET', key, field, value)
+  else
+    commands.call('HDEL', key, field)
+  end
+end
+
 -- Decode a JSON object or array that was read from `key`. Returns nil if it is absent, or invalid, which is reported.
 function commands.decode(encoded, key)
   if encoded then

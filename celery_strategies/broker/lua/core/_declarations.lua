@@ -28,11 +28,7 @@ function declarations.apply(queue, encoded, worker_id)
   options.needs_unblock = queues.has_subqueues(queue) or nil
   -- Even empty options are saved, because jobs may remain in the queue's subqueues.
   queues.save_options(queue, options)
-  if options.share_by_time then
-    call('HSET', keys.state(queue), 'share_by_time', 1)
-  else
-    call('HDEL', keys.state(queue), 'share_by_time')
-  end
+  commands.set_or_delete(keys.state(queue), 'share_by_time', options.share_by_time and 1)
   require('slots').recount(queue)
   queues.wake_worker(queue)
   if call('ZCARD', keys.consumers(queue)) > (worker_id and 1 or 0) then

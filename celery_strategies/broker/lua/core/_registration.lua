@@ -7,13 +7,15 @@
 --   standby                       the queues on which it is a standby
 --   single_active                 its queues with a single active consumer
 --   competitors                   the most other consumers that any of its queues has
-local call = require('commands').call
 local clock = require('clock')
+local commands = require('commands')
 local declarations = require('declarations')
 local keys = require('keys')
 local locks = require('locks')
 local queues = require('queues')
 local workers = require('workers')
+
+local call = commands.call
 
 local registration = {}
 
@@ -49,18 +51,12 @@ local function update_standby(worker_id, info, queue_names)
   local preferred, is_listed = {}, {}
   for _, queue in ipairs(queue_names) do
     local other = workers.find_preferred_consumer(queue, info.consumer_priority)
-    if other then
-      standby.queues[queue] = true
-    end
+    standby.queues[queue] = other and true
     if other and not is_listed[other] then
       preferred[#preferred + 1], is_listed[other] = other, true
     end
   end
-  if next(standby.queues) then
-    call('HSET', keys.worker(worker_id), 'standby', cjson.encode(standby))
-  else
-    call('HDEL', keys.worker(worker_id), 'standby')
-  end
+  commands.set_or_delete(keys.worker(worker_id), 'standby', next(standby.queues) and cjson.encode(standby))
   return standby.queues, preferred
 end
 

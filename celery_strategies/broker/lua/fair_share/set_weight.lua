@@ -2,7 +2,7 @@
 -- ARGV: prefix, queue, tenant, weight (optional; without it, the message headers decide again)
 -- Returns: nil
 -- Safe to repeat: an unchanged weight changes no finish time.
-local call = require('commands').call
+local commands = require('commands')
 local fair_share = require('fair_share')
 local keys = require('keys')
 
@@ -11,19 +11,11 @@ local old_strides = {}
 for priority = 0, constants.LAST_PRIORITY do
   old_strides[priority] = fair_share.get_stride(queue, priority, tenant)
 end
-if weight then
-  call('HSET', keys.state(queue), 'weight_override:' .. tenant, weight)
-else
-  call('HDEL', keys.state(queue), 'weight_override:' .. tenant)
-end
+commands.set_or_delete(keys.state(queue), 'weight_override:' .. tenant, weight)
 -- A copy in one field, so that a snapshot need not scan the hash.
-local overrides = cjson.decode(call('HGET', keys.state(queue), 'weight_overrides') or '{}')
+local overrides = cjson.decode(commands.call('HGET', keys.state(queue), 'weight_overrides') or '{}')
 overrides[tenant] = weight and ARGV[4]
-if next(overrides) then
-  call('HSET', keys.state(queue), 'weight_overrides', cjson.encode(overrides))
-else
-  call('HDEL', keys.state(queue), 'weight_overrides')
-end
+commands.set_or_delete(keys.state(queue), 'weight_overrides', next(overrides) and cjson.encode(overrides))
 for priority = 0, constants.LAST_PRIORITY do
   fair_share.adjust(queue, priority, tenant, fair_share.get_stride(queue, priority, tenant) - old_strides[priority])
 end

@@ -1,8 +1,10 @@
 -- Change the rules and pauses of limits.
-local call = require('commands').call
 local clock = require('clock')
+local commands = require('commands')
 local keys = require('keys')
 local limits = require('limits')
+
+local call = commands.call
 
 local limit_rules = {}
 
@@ -48,11 +50,7 @@ function limit_rules.set(limit_id, rule, source)
   for i, field in ipairs(RULE_FIELDS) do
     local value = rule[field] and tostring(rule[field]) or false
     if value ~= stored[i] then
-      if value then
-        call('HSET', key, field, value)
-      else
-        call('HDEL', key, field)
-      end
+      commands.set_or_delete(key, field, value)
       is_changed = is_changed or not BOOKKEEPING[field]
     end
   end

@@ -2,7 +2,7 @@
 -- ARGV: prefix, limit id, rule (JSON: LimitRule), source ('default', 'override' or 'cleared')
 -- Returns: nil
 -- Safe to repeat: the call only overwrites state.
-local call = require('commands').call
+local commands = require('commands')
 local ids = require('ids')
 local keys = require('keys')
 local limit_rules = require('limit_rules')
@@ -13,10 +13,7 @@ local scope, queue = ids.parse_limit(limit_id)
 local options = queue and queues.enable_limits(queue)
 rule.override = source == 'override' or nil
 if scope == 'tenants' and not queue then
-  call('HDEL', keys.plans, ids.NO_TENANT)
-  if rule.override then
-    call('HSET', keys.plans, ids.NO_TENANT, cjson.encode(rule))
-  end
+  commands.set_or_delete(keys.plans, ids.NO_TENANT, rule.override and cjson.encode(rule))
   queues.announce_tenant_rules()
 elseif scope == 'tenants' then
   options.tenant_default_override = rule.override and rule
