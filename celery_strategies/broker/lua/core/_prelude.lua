@@ -28,8 +28,9 @@ end
 -- follows every script that does not call it itself. A module that has put off such work is already loaded.
 local function end_call(reply)
   if this_call.changed_limits then
-    loaded.limits.finish()
-  elseif this_call.activated_queues then
+    loaded.limits.unblock_changed()
+  end
+  if this_call.activated_queues then
     loaded.fair_share.wake_workers()
   end
   return reply

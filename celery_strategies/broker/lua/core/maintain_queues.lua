@@ -71,7 +71,7 @@ for _, limit_id in ipairs(call('ZRANGEBYSCORE', keys.overrides, '-inf', clock.no
   require('limit_rules').resume(limit_id)
   call('ZREM', keys.overrides, limit_id)
 end
-limits.finish()
+limits.unblock_changed()
 call('ZREMRANGEBYSCORE', keys.paused_tasks, '-inf', clock.now_ms)
 call('ZREMRANGEBYSCORE', keys.tenant_overrides, '-inf', clock.now_ms)
 call('ZREMRANGEBYSCORE', keys.revoked, '-inf', clock.now_seconds - constants.REVOKE_GRACE)

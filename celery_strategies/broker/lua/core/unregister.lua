@@ -156,7 +156,7 @@ while settled < math.min(#held, constants.UNREGISTER_BATCH_SIZE) and budget.has_
   end
 end
 -- Unblocking the waiters of released limits writes to their queues, so it precedes the deletion.
-limits.finish()
+limits.unblock_changed()
 if settled == #held and not given_tags and delete_broadcast_queue() then
   workers.set_queues(worker_id, {})
   if detached > 0 then

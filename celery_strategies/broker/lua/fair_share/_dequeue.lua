@@ -182,7 +182,7 @@ local function serve_tenant(turn, options, tag)
 end
 
 -- Pop the next job of a priority's subqueues in fair share order, blocking those that must wait. Returns what
--- serve_tenant() does. Also gives up after MAX_BLOCKS; limits.finish() then wakes the workers.
+-- serve_tenant() does. Also gives up after MAX_BLOCKS; end_call() then wakes the workers.
 local function pop_eligible(queue, priority, options, tag)
   while true do
     local turn = fair_share.take_turn(queue, priority)

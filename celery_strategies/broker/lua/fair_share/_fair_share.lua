@@ -242,7 +242,7 @@ function fair_share.has_eligible(queue, priority)
   return get_first(queue, priority) ~= nil
 end
 
--- Note that this call has made a job of a queue eligible. limits.finish() wakes the queue's workers.
+-- Note that this call has made a job of a queue eligible. end_call() wakes the queue's workers.
 function fair_share.mark_activated(queue)
   this_call.activated_queues = this_call.activated_queues or {}
   this_call.activated_queues[queue] = true

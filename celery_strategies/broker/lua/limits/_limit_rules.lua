@@ -22,10 +22,11 @@ local RULE_FIELDS = {
 -- The fields that do not affect the limit's capacity.
 local BOOKKEEPING = { workers_queue = true, workers_seen_at = true, author = true }
 
--- Make a limit's hash expire one day after its pause, or after `needed_ms` from now.
--- A limit that an operator has overridden or paused never expires. limits.finish() shortens the expiry of a keyed
+-- Mark a limit as changed, and make its hash expire one day after its pause, or after `needed_ms` from now. A limit
+-- that an operator has overridden or paused never expires. limits.unblock_changed() shortens the expiry of a keyed
 -- limit that is not in use.
-function limit_rules.refresh_expiry(limit_id, needed_ms)
+local function note_change(limit_id, needed_ms)
+  limits.mark_changed(limit_id)
   local key = keys.limit(limit_id)
   local pause_ms = (tonumber(call('HGET', key, 'paused_until')) or 0) - clock.now_ms
   if call('HEXISTS', key, 'override') == 1 or limits.is_paused_by_operator(limit_id, pause_ms) then
@@ -37,8 +38,8 @@ end
 
 -- Replace a limit's rule with one that has any of the RULE_FIELDS. `source` is 'default' (from code; ignored while an
 -- override exists), 'override' (from an operator) or 'cleared' (removes the override and writes `rule`; no earlier
--- default is kept). If more than BOOKKEEPING changes, refreshes the expiry and marks the limit as changed:
--- limits.finish() unblocks the waiters. Also sets `rule.override` in the caller's table.
+-- default is kept). If more than BOOKKEEPING changes, refreshes the expiry and marks the limit as changed. Also
+-- sets `rule.override` in the caller's table.
 function limit_rules.set(limit_id, rule, source)
   local key = keys.limit(limit_id)
   local stored = call('HMGET', key, unpack(RULE_FIELDS))
@@ -55,8 +56,7 @@ function limit_rules.set(limit_id, rule, source)
     end
   end
   if is_changed then
-    limit_rules.refresh_expiry(limit_id, rule.interval_ms or 0)
-    limits.mark_changed(limit_id)
+    note_change(limit_id, rule.interval_ms or 0)
   end
 end
 
@@ -73,8 +73,7 @@ end
 -- expiry and marks it as changed. For a queue or tenant, the caller must also call queues.enable_limits().
 function limit_rules.pause(limit_id, until_ms)
   call('HSET', keys.limit(limit_id), 'paused_until', until_ms)
-  limit_rules.refresh_expiry(limit_id, 0)
-  limits.mark_changed(limit_id)
+  note_change(limit_id, 0)
 end
 
 -- Let no job of a limit start until a Unix time in milliseconds, at most a day from now, unless a longer back-off is in
@@ -82,8 +81,7 @@ end
 function limit_rules.back_off(limit_id, until_ms)
   local key = keys.limit(limit_id)
   call('HSET', key, 'backoff_until', math.max(until_ms, tonumber(call('HGET', key, 'backoff_until')) or 0))
-  limit_rules.refresh_expiry(limit_id, clock.DAY_MS)
-  limits.mark_changed(limit_id)
+  note_change(limit_id, clock.DAY_MS)
 end
 
 -- End the back-off of a limit, forgive its debt, and mark it as changed.
@@ -92,11 +90,10 @@ function limit_rules.end_delays(limit_id)
   limits.mark_changed(limit_id)
 end
 
--- End the pause of a limit, refresh its expiry and mark it as changed. limits.finish() unblocks the waiters.
+-- End the pause of a limit, refresh its expiry and mark it as changed.
 function limit_rules.resume(limit_id)
   call('HDEL', keys.limit(limit_id), 'paused_until')
-  limit_rules.refresh_expiry(limit_id, 0)
-  limits.mark_changed(limit_id)
+  note_change(limit_id, 0)
 end
 
 -- List a limit in the index of operators' changes until its override or pause ends, or remove it if it has neither.

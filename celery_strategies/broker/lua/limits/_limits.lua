@@ -215,7 +215,7 @@ local function hand_over(limit_id, tenant, freed_in)
 end
 
 -- Stop counting a job toward a limit's concurrency, and return `refund` units to its rate, if that is a number. Marks
--- the limit as changed: finish() unblocks the waiters.
+-- the limit as changed.
 function limits.release(limit_id, reservation, refund)
   local tenant = ids.parse_subqueue(reservation.subqueue)
   if limit_id == ids.tenant_limit(reservation.queue, tenant) then
@@ -328,7 +328,8 @@ local function review_expiry(limit_id)
   end
 end
 
--- Run unblock_waiters() and review_expiry() for each limit that has changed since the last call.
+-- Run unblock_waiters() and review_expiry() for each limit that has changed since the last call. end_call() in
+-- _prelude.lua does that at the latest.
 function limits.unblock_changed()
   local limit_ids = this_call.changed_limits or {}
   this_call.changed_limits = nil
@@ -336,13 +337,6 @@ function limits.unblock_changed()
     unblock_waiters(limit_id)
     review_expiry(limit_id)
   end
-end
-
--- Unblock the waiters of changed limits, then wake the workers of each queue that gained an eligible job which this
--- script has not fetched itself. end_call() in _prelude.lua calls this.
-function limits.finish()
-  limits.unblock_changed()
-  fair_share.wake_workers()
 end
 
 return limits
