@@ -2,7 +2,6 @@
 local commands = require('commands')
 local ids = require('ids')
 local keys = require('keys')
-local markers = require('markers')
 
 local call = commands.call
 
@@ -93,13 +92,19 @@ function queues.keeps_order(options, tenant)
   return options.single_active or queues.is_group(options, tenant)
 end
 
+-- Give a marker (Marker in `models`) to the idle worker of a queue that has waited longest, or else to the next one
+-- that becomes idle. sidecar/waker.py has the rules.
+function queues.set_marker(queue, marker)
+  call('ZADD', keys.marker(queue), '0', marker)
+end
+
 -- Make promote_scheduled.lua re-evaluate a limit's waiters in a queue at a time, in Unix milliseconds. The earliest
 -- such time of a call is `this_call.first_timer`. A script sets `this_call.caller_promotes` if its caller will plan the
 -- promotion. Otherwise a new or earlier timer goes to an idle worker, which plans it.
 function queues.set_timer(queue, limit_id, due_ms)
   local key = keys.timers(queue)
   if not this_call.caller_promotes and due_ms < (tonumber(call('ZSCORE', key, limit_id)) or math.huge) then
-    markers.set(queue, models.Marker.TIMER)
+    queues.set_marker(queue, models.Marker.TIMER)
   end
   call('ZADD', key, due_ms, limit_id)
   this_call.first_timer = math.min(this_call.first_timer or due_ms, due_ms)
@@ -131,7 +136,7 @@ end
 
 -- Wake an idle worker, whose fetch wakes the next one. A push to one of Kombu's lists needs none: those are watched.
 function queues.wake_worker(queue)
-  markers.set(queue, models.Marker.JOB)
+  queues.set_marker(queue, models.Marker.JOB)
 end
 
 return queues

@@ -51,7 +51,7 @@ local function leave_queue(worker_id, queue)
     return
   end
   -- The worker may have been the one that watched the queue, or that had planned its next promotion.
-  require('markers').set(queue, models.Marker.TIMER)
+  require('queues').set_marker(queue, models.Marker.TIMER)
   if had_precedence then
     commands.increment_revision()
   end

@@ -292,9 +292,9 @@ local function pass_marker(position, has_fetched)
   if call('ZSCORE', keys.marker(queue), models.Marker.JOB) then
     return -- As in every fetch while all workers are busy.
   elseif not has_jobs(position) then
-    require('markers').set(queue, models.Marker.WATCH)
+    require('queues').set_marker(queue, models.Marker.WATCH)
   elseif has_fetched then
-    require('markers').set(queue, models.Marker.JOB)
+    require('queues').set_marker(queue, models.Marker.JOB)
   end
 end
 

@@ -3,10 +3,10 @@
 -- Returns: nil
 -- Safe to repeat: a marker is only a hint.
 local keys = require('keys')
-local markers = require('markers')
+local queues = require('queues')
 
 for i = 2, #ARGV, 2 do
   if redis.call('EXISTS', keys.consumers(ARGV[i])) == 1 then
-    markers.set(ARGV[i], ARGV[i + 1])
+    queues.set_marker(ARGV[i], ARGV[i + 1])
   end
 end

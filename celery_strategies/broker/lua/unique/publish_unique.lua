@@ -129,7 +129,7 @@ if request.mode == 'debounce' and request.kind == 'call' then
   local due_at = request.now_ms + request.delay_ms
   call('HSET', hash, 'due_at', due_at, 'deadline', request.max_wait_ms and request.now_ms + request.max_wait_ms or '')
   unique.schedule_call(queue, request.priority, message, key .. ' ' .. request.token .. ' debounce', request.id)
-  require('markers').set(queue, models.Marker.TIMER) -- An idle worker then plans the promotion.
+  require('queues').set_marker(queue, models.Marker.TIMER) -- An idle worker then plans the promotion.
   return { request.id, '' }
 end
 local destination = keys.kombu_list(queue, request.priority)
