@@ -83,8 +83,8 @@ MUTATIONS = {
     ),
     "fetch-overlooks-other-tenants": Mutation(
         "broker/lua/core/fetch.lua",
-        "if require('fair_share').has_eligible(queue, priority) then",
-        "if false then",
+        "has_subqueues and require('fair_share').has_eligible(queue, digits)",
+        "false",
     ),
     "fetch-keeps-its-timer-secret": Mutation(
         "broker/lua/core/fetch.lua",

@@ -277,12 +277,7 @@ local function has_jobs(position)
   end
   local queue, digits = queue_names[position], priorities[position]
   local has_subqueues = encoded_options[position] and require('queues').has_subqueues(queue, digits)
-  for priority in (has_subqueues and digits or ''):gmatch('%d') do
-    if require('fair_share').has_eligible(queue, priority) then
-      return true
-    end
-  end
-  return false
+  return has_subqueues and require('fair_share').has_eligible(queue, digits)
 end
 
 -- Set the marker of the queue at a position, for the next idle worker. Jobs that an empty fetch has left behind may not

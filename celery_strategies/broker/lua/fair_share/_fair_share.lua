@@ -192,19 +192,9 @@ local function reposition(state, delta)
   end
 end
 
--- Delete a subqueue's entry in `loads`, if it has one.
-local function delete_entry(queue, priority, subqueue)
-  local field = entry_field(priority, subqueue)
-  local entry = call('HGET', keys.state(queue), field)
-  if entry then
-    call('ZREM', keys.loads(queue, priority), entry)
-    call('HDEL', keys.state(queue), field)
-  end
-end
-
--- Return a tenant's weight, as a number.
-function fair_share.get_weight(queue, priority, tenant)
-  return tonumber(get_state(queue, priority, tenant).weight)
+-- Return a tenant's weight, as a number. For a running job, `known_header` is the `weight` of its reservation.
+function fair_share.get_weight(queue, priority, tenant, known_header)
+  return tonumber(get_state(queue, priority, tenant, known_header).weight)
 end
 
 -- Return whether a tenant with a load is passed over. `level` is the lowest load that any other tenant would have with
@@ -237,9 +227,14 @@ local function get_first(queue, priority)
   return score ~= fair_share.BLOCKED and tenant or nil, score
 end
 
--- Return whether any tenant of a priority is eligible.
-function fair_share.has_eligible(queue, priority)
-  return get_first(queue, priority) ~= nil
+-- Return whether any tenant is eligible in one of the `priorities`, a string of digits.
+function fair_share.has_eligible(queue, priorities)
+  for priority in priorities:gmatch('%d') do
+    if get_first(queue, priority) then
+      return true
+    end
+  end
+  return false
 end
 
 -- Note that this call has made a job of a queue eligible. end_call() wakes the queue's workers.
@@ -251,11 +246,8 @@ end
 -- Wake the workers of each activated queue that still has an eligible tenant.
 function fair_share.wake_workers()
   for queue in pairs(this_call.activated_queues or {}) do
-    for priority in (call('HGET', keys.state(queue), 'priorities') or constants.PRIORITY_DIGITS):gmatch('%d') do
-      if get_first(queue, priority) then
-        require('queues').wake_worker(queue)
-        break
-      end
+    if fair_share.has_eligible(queue, call('HGET', keys.state(queue), 'priorities') or constants.PRIORITY_DIGITS) then
+      require('queues').wake_worker(queue)
     end
   end
 end
@@ -358,7 +350,7 @@ function fair_share.take_turn(queue, priority)
   -- However many limits it waits for, a tenant runs one such job at a time. Its load is no criterion, because a
   -- tenant that fills the slots that the others leave idle is always far over its share.
   local tag = call('HGET', keys.state(queue), out_of_turn_field(state.tenant))
-  local runs_another = tag and running.contains(ids.tenant_limit(queue, state.tenant), state.tenant, tag)
+  local runs_another = tag and reservations.find(tag)
   return state.finish_time and is_unblocked and not runs_another and state or turn
 end
 
@@ -405,8 +397,7 @@ end
 function fair_share.activate(queue, priority, tenant, resume)
   local state = get_state(queue, priority, tenant)
   if state.entry then -- The index was deleted from outside.
-    delete_entry(queue, priority, tenant)
-    state.entry = false
+    call('ZADD', keys.subqueues(queue, priority), BUSY, tenant)
   end
   local count = count_running(state)
   local finish_time, is_quiet = get_first_finish_time(state, count)
@@ -424,7 +415,12 @@ end
 -- List a subqueue in the index as BLOCKED, so that fetches skip it. Returns whether it was not listed before.
 -- Overwrites any score, and does not put the subqueue on a wait list.
 function fair_share.block(queue, priority, subqueue)
-  delete_entry(queue, priority, subqueue)
+  local field = entry_field(priority, subqueue)
+  local entry = call('HGET', keys.state(queue), field)
+  if entry then
+    call('ZREM', keys.loads(queue, priority), entry)
+    call('HDEL', keys.state(queue), field)
+  end
   return call('ZADD', keys.subqueues(queue, priority), fair_share.BLOCKED, subqueue) == 1
 end
 
@@ -556,12 +552,6 @@ local function build_running_turn(reservation)
     turn.finish_time = turn.finish_time + compute_stride(turn, get_run_time_ms(reservation)) - reservation.stride
   end
   return turn
-end
-
--- Return the weight of a running job's tenant, as a number.
-function fair_share.get_running_weight(reservation)
-  local tenant = ids.parse_subqueue(reservation.subqueue)
-  return tonumber(get_state(reservation.queue, reservation.priority, tenant, reservation.weight).weight)
 end
 
 -- Compare a running job, as if it waited, with the `turn` from peek(). Returns whether that turn would go first. If it

@@ -63,9 +63,9 @@ end
 -- Returns the id of the candidate's worker in those cases, else nil.
 local function find_better_candidate(reservation)
   local key, tenant = keys.yield_candidate(reservation.queue), ids.parse_subqueue(reservation.subqueue)
-  local priority, weight = tonumber(reservation.priority), fair_share.get_running_weight(reservation)
-  local own =
-    { worker_id = reservations.parse_tag(reservation.tag), tenant = tenant, priority = priority, weight = weight }
+  local priority, worker_id = tonumber(reservation.priority), reservations.parse_tag(reservation.tag)
+  local weight = fair_share.get_weight(reservation.queue, priority, tenant, reservation.weight)
+  local own = { worker_id = worker_id, tenant = tenant, priority = priority, weight = weight }
   local other = read_record(key, CANDIDATE_MS) or own
   local is_higher = get_load(reservation.queue, other) * constants.LOAD_TOLERANCE > get_load(reservation.queue, own)
   if other.priority > priority or other.priority == priority and other.tenant ~= tenant and is_higher then
@@ -99,7 +99,8 @@ local function holds_as_much(turn, reservation, selection, equal_may_go)
     own = own + running.count(ids.tenant_limit(each.queue, tenant))
     other = other + running.count(ids.tenant_limit(each.queue, turn.tenant))
   end
-  own, other = math.max(1, own) / fair_share.get_running_weight(reservation), other / turn.weight
+  local weight = fair_share.get_weight(reservation.queue, reservation.priority, tenant, reservation.weight)
+  own, other = math.max(1, own) / weight, other / turn.weight
   return fair_share.is_passed_over(other, own) and not (equal_may_go and fair_share.is_passed_over(own, other))
 end
 

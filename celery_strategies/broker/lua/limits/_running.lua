@@ -25,11 +25,6 @@ function running.count_tenant(limit_id, tenant)
   return running.count(limit_id .. '\0' .. tenant)
 end
 
--- Return whether a job counts toward a limit.
-function running.contains(limit_id, tenant, tag)
-  return call('ZSCORE', keys.running, limit_id .. '\0' .. tenant .. '\0' .. tag) and true
-end
-
 -- Return the member for a job and a limit. What counts for a tenant in a queue has a second one, for its overall limit.
 -- That takes no further command, and a new limit knows the jobs that are already running.
 local function get_members(limit_id, tenant, tag)
