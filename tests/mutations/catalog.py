@@ -229,7 +229,7 @@ MUTATIONS = {
         "broker/lua/core/fetch.lua", "count_as_running(reservation, encoded_options[position])"
     ),
     "two-jobs-yield-for-one": Mutation(
-        "broker/lua/fair_share/_preemption.lua", "not is_claimed(queue, reservation.tag)", "true"
+        "broker/lua/fair_share/_preemption.lua", "not is_claimed(queue, tag)", "true"
     ),
     "no-yield-to-higher-priority": Mutation(
         "broker/lua/fair_share/_preemption.lua",

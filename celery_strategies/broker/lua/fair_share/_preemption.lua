@@ -74,18 +74,10 @@ local function find_better_candidate(reservation)
   write_record(key, own)
 end
 
--- Return those of a queue's `priorities` that go before a reserved job. `outranks` says whether the queue does.
-local function select_priorities(reservation, queue, priorities, outranks, across_queues)
-  local own = tonumber(reservation.priority)
-  local is_compared = across_queues or queue == reservation.queue
-  local selected = {}
-  for priority in priorities:gmatch('%d') do
-    local difference = is_compared and tonumber(priority) - own or 0
-    if difference < 0 or difference == 0 and outranks then
-      selected[#selected + 1] = priority
-    end
-  end
-  return selected
+-- Return whether a priority of a queue goes before a reserved job. `outranks` says whether the queue does.
+local function goes_before(reservation, queue, priority, outranks, across_queues)
+  local difference = (across_queues or queue == reservation.queue) and priority - reservation.priority or 0
+  return difference < 0 or difference == 0 and outranks
 end
 
 -- Return whether the tenant of a result of dequeue.peek() is not that of a reserved job, and already holds as many
@@ -117,9 +109,9 @@ local function find_urgent_queues(reservation, selection, standby)
       count = require('least_busy').discount(count, queue, each.priorities, reservation, constants.YIELD_PAUSE_MS)
     end
     local goes_first = outranks or count and count < own_count
-    local priorities = select_priorities(reservation, queue, each.priorities, goes_first, selection.across_queues)
-    for _, priority in ipairs(standby[queue] and {} or priorities) do
-      local turn = dequeue.peek(reservation, queue, priority)
+    for priority in (standby[queue] and '' or each.priorities):gmatch('%d') do
+      local is_urgent = goes_before(reservation, queue, priority, goes_first, selection.across_queues)
+      local turn = is_urgent and dequeue.peek(reservation, queue, priority)
       -- A less busy queue gets the slot only if the job yields for it, and only until it is as busy.
       local is_optional = own_count and not selection.across_queues and queue ~= reservation.queue
       local is_refused = turn and holds_as_much(turn, reservation, selection, is_optional)
@@ -161,11 +153,10 @@ end
 
 -- Return `queue` and record that a reserved job yields for it, unless another job is doing so, or a free slot will do.
 local function claim_yield(reservation, queue)
+  local tag = reservation.tag
   -- In this order, because all jobs of a queue get here at each checkpoint, and the search reads all slots.
-  if
-    not is_claimed(queue, reservation.tag) and (fills_queue(reservation, queue) or not workers.has_free_slot(queue))
-  then
-    write_record(keys.yield_claim(queue), { tag = reservation.tag, call_number = get_call_number(reservation.tag) })
+  if not is_claimed(queue, tag) and (fills_queue(reservation, queue) or not workers.has_free_slot(queue)) then
+    write_record(keys.yield_claim(queue), { tag = tag, call_number = get_call_number(tag) })
     return queue
   end
 end
