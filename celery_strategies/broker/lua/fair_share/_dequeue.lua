@@ -26,9 +26,10 @@ local function may_block()
   return (this_call.blocks or 0) < MAX_BLOCKS
 end
 
--- Count a subqueue that this call has blocked.
-local function count_block()
+-- Count a subqueue that this call has blocked, and unblock the waiters behind it.
+local function note_block()
   this_call.blocks = (this_call.blocks or 0) + 1
+  limits.unblock_changed()
 end
 
 -- Return the subqueue with a tenant's next job. Due jobs go first, then jobs that a limit has unblocked, then the rest.
@@ -36,11 +37,8 @@ end
 -- due ones.
 local function select_subqueue(queue, priority, tenant, options)
   local unblocked = call('ZRANGE', keys.unblocked(queue, priority, tenant), '0', '0')[1]
-  if not unblocked then
-    return tenant
-  end
-  local has_due = subqueues.has_due(queue, priority, tenant)
-  return has_due and not queues.keeps_order(options, tenant) and tenant or unblocked, unblocked
+  local due_first = unblocked and subqueues.has_due(queue, priority, tenant) and not queues.keeps_order(options, tenant)
+  return not due_first and unblocked or tenant, unblocked
 end
 
 -- Return the states of limits by id if all have capacity. Otherwise return nil and the id of the first that has none.
@@ -106,8 +104,6 @@ local function acquire_limits(reservation, states)
     local _, _, tenant = ids.parse_limit(limit_id)
     if state.has_rule and not tenant then -- serve_tenant() has counted the job for its tenant.
       limits.acquire(limit_id, reservation, state)
-      reservation.limits = reservation.limits or {}
-      table.insert(reservation.limits, limit_id)
     elseif state.interval_ms > 0 then
       limits.charge(limit_id, state, 1)
     end
@@ -148,6 +144,7 @@ local function check_turn(turn, options, only_looks)
   else
     return subqueue, states
   end
+  subqueues.remove_tenant_if_idle(queue, priority, tenant)
 end
 
 -- Pop the next job of the tenant whose turn it is, unless check_turn() blocks it. Returns a partial reservation, the
@@ -156,7 +153,6 @@ local function serve_tenant(turn, options, tag)
   local queue, tenant = turn.queue, turn.tenant
   local subqueue, states = check_turn(turn, options)
   if not subqueue then
-    subqueues.remove_tenant_if_idle(queue, turn.priority, tenant)
     return nil
   end
   local limit_id = ids.tenant_limit(queue, tenant)
@@ -184,7 +180,7 @@ end
 -- Pop the next job of a priority's subqueues in fair share order, blocking those that must wait. Returns what
 -- serve_tenant() does. Also gives up after MAX_BLOCKS; end_call() then wakes the workers.
 local function pop_eligible(queue, priority, options, tag)
-  while true do
+  repeat
     local turn = fair_share.take_turn(queue, priority)
     if not turn then
       return nil
@@ -193,13 +189,9 @@ local function pop_eligible(queue, priority, options, tag)
     if job then
       return reservation, job, states
     end
-    limits.unblock_changed()
-    count_block()
-    if not may_block() then
-      fair_share.mark_activated(queue)
-      return nil
-    end
-  end
+    note_block()
+  until not may_block()
+  fair_share.mark_activated(queue)
 end
 
 -- Classify a bounded number of new messages, so that their tenants compete in this fetch. At most `count` of the
@@ -296,9 +288,7 @@ function dequeue.peek(reservation, queue, priority)
     if check_turn(turn, options, true) then
       return turn
     end
-    subqueues.remove_tenant_if_idle(queue, priority, turn.tenant)
-    limits.unblock_changed()
-    count_block()
+    note_block()
     turn = fair_share.peek(queue, priority)
   end
   local is_listed = not options.tenant_header and (commands.call_list('LLEN', list) or 0) > 0

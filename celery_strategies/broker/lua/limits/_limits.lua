@@ -168,11 +168,13 @@ function limits.charge(limit_id, state, cost)
   limits.mark_changed(limit_id)
 end
 
--- Count a reserved job toward a limit's concurrency, and charge() its cost, by default 1. The caller must
--- have checked that the limit has capacity.
+-- Count a reserved job toward a limit's concurrency, and charge() its cost, by default 1. The caller must have checked
+-- that the limit has capacity, and must save the reservation.
 function limits.acquire(limit_id, reservation, state, cost)
   running.add(limit_id, ids.parse_subqueue(reservation.subqueue), reservation.tag)
   limits.charge(limit_id, state, cost or 1)
+  reservation.limits = reservation.limits or {}
+  table.insert(reservation.limits, limit_id)
 end
 
 -- Note that the number of a limit's running jobs has changed. For a tenant's limit, so has the tenant's load.

@@ -161,7 +161,6 @@ if resumes then
   end
 end
 if #to_acquire > 0 or next(expiry) then
-  reservation.limits = reservation.limits or {}
   for _, limit in ipairs(to_acquire) do
     charged[limit.id] = resumes and 0 or limit.cost
     if limit.cost then
@@ -172,7 +171,6 @@ if #to_acquire > 0 or next(expiry) then
       wait_lists.count_start(limit.id, priority)
     end
     limits.acquire(limit.id, reservation, limit.state, charged[limit.id])
-    table.insert(reservation.limits, limit.id)
   end
   reservation.limit_expiry = next(expiry) and expiry or nil
   -- If the job is requeued, it goes before the jobs that wait for this limit.
