@@ -17,17 +17,17 @@ local function rotate(count, offset)
   return order
 end
 
--- Return the numbers from 1 to `count` that have a value, sorted by `sign` times that. The lower number wins a tie.
-local function sort_by(count, get_value, sign)
-  local order, sort_keys = {}, {}
-  for number = 1, count do
-    local value = get_value(number)
+-- Return those of some positions that have a value, sorted by `sign` times that. The earlier one wins a tie.
+local function sort_by(positions, get_value, sign)
+  local order, sort_keys, ranks = {}, {}, {}
+  for rank, position in ipairs(positions) do
+    local value = get_value(position)
     if value then
-      order[#order + 1], sort_keys[number] = number, sign * value
+      order[#order + 1], sort_keys[position], ranks[position] = position, sign * value, rank
     end
   end
   table.sort(order, function(a, b)
-    return sort_keys[a] < sort_keys[b] or sort_keys[a] == sort_keys[b] and a < b
+    return sort_keys[a] < sort_keys[b] or sort_keys[a] == sort_keys[b] and ranks[a] < ranks[b]
   end)
   return order
 end
@@ -45,23 +45,19 @@ end
 -- Try the queue with the fewest running jobs first. Equals take turns.
 function strategies.least_busy(count, _, _, turns, count_busy)
   local counts = count_busy(turns)
-  local order = sort_by(count, function(turn)
-    return counts[turns[turn]]
+  return sort_by(turns, function(position)
+    return counts[position]
   end, 1)
-  for i, turn in ipairs(order) do
-    order[i] = turns[turn]
-  end
-  return order
 end
 
 -- Try the longest queue first.
 function strategies.max_len(count, _, get_length)
-  return sort_by(count, get_length, -1)
+  return sort_by(rotate(count, 0), get_length, -1)
 end
 
 -- Try the shortest queue first.
 function strategies.min_len(count, _, get_length)
-  return sort_by(count, get_length, 1)
+  return sort_by(rotate(count, 0), get_length, 1)
 end
 
 return strategies

@@ -9,20 +9,17 @@ local turns = {}
 
 -- Return the positions from 1 to `count` in the order of their turns. A queue that is new to the worker goes first.
 function turns.get_order(encoded, count)
-  local stored, is_stored, order = {}, {}, {}
+  local order, is_stored = {}, {}
   for digits in (encoded or ''):gmatch('%d+') do
     local position = tonumber(digits)
     if position >= 1 and position <= count then
-      stored[#stored + 1], is_stored[position] = position, true
+      order[#order + 1], is_stored[position] = position, true
     end
   end
-  for position = 1, count do
+  for position = count, 1, -1 do
     if not is_stored[position] then
-      order[#order + 1] = position
+      table.insert(order, 1, position)
     end
-  end
-  for _, position in ipairs(stored) do
-    order[#order + 1] = position
   end
   return order
 end
