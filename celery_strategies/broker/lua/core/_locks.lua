@@ -11,29 +11,23 @@ local workers = require('workers')
 
 local locks = {}
 
--- Return whether the owner of a lock is registered, and has renewed the lock within its TTL.
-local function is_held(owner, renewed_at)
+-- Return whether a queue's lock has an owner that is registered, and has renewed the lock within its TTL.
+function locks.is_held(queue)
+  local owner, renewed_at = unpack(call('HMGET', keys.state(queue), 'lock_owner', 'lock_renewed_at'))
   local is_fresh = owner and math.abs(clock.now_ms - (tonumber(renewed_at) or 0)) < constants.LOCK_TTL_MS
   return is_fresh and call('EXISTS', keys.worker(owner)) == 1
-end
-
--- Return whether any worker holds a queue's lock.
-function locks.is_held(queue)
-  return is_held(unpack(call('HMGET', keys.state(queue), 'lock_owner', 'lock_renewed_at')))
 end
 
 -- Return the fencing token (a string) under which a worker may fetch, or nil if a job is running, another worker holds
 -- the lock, or the worker is a standby. Writes nothing: the lock is acquired only together with a job.
 function locks.check(queue, worker_id)
-  local owner, renewed_at, token, active_tag =
-    unpack(call('HMGET', keys.state(queue), 'lock_owner', 'lock_renewed_at', 'fencing_token', 'active_tag'))
+  local owner, token, active_tag = unpack(call('HMGET', keys.state(queue), 'lock_owner', 'fencing_token', 'active_tag'))
   local consumer_priority = call('ZSCORE', keys.consumers(queue), worker_id) or 0
   if active_tag and reservations.find(active_tag) or workers.find_preferred_consumer(queue, consumer_priority) then
     return nil
   elseif owner == worker_id and tonumber(token) then
     return token
-  end
-  if is_held(owner, renewed_at) then
+  elseif locks.is_held(queue) then
     return nil
   end
   -- Using the time keeps tokens increasing even if Redis has lost its latest writes.
