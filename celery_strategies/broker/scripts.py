@@ -68,8 +68,6 @@ local function get_globals() return {_GLOBALS} end
 local KEYS, ARGV, {_GLOBALS}
 local function copy_globals() if not redis then {_GLOBALS} = get_globals() end end
 """
-#: The names that ``_keys.lua`` defines by itself.
-_OTHER_KEYS = ("kombu_list", "displaced")
 _COMMENT_LINE = re.compile(r"^ *--.*$", re.MULTILINE)
 #: An argument of a call, with up to two levels of parentheses, and a key with its arguments.
 _ARGUMENT = r"(?:[^(),]|\((?:[^()]|\([^()]*\))*\))+"
@@ -176,7 +174,7 @@ def _expand_key(match: re.Match[str]) -> str:
         ValueError: The key has the wrong number of arguments.
     """
     name, arguments = match[1], match[2] or ""
-    if name in _OTHER_KEYS:
+    if name == "kombu_list":  # _keys.lua defines it.
         return match[0]
     if name == "unacked_index":
         return "(ARGV[1] .. kombu_names.UNACKED_INDEX_KEY)"

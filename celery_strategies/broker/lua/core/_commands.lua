@@ -28,9 +28,10 @@ function commands.call(command, key, ...)
     return reply
   end
   if reply.err:find('WRONGTYPE', 1, true) or command == 'INCR' and reply.err:find('not an integer', 1, true) then
-    redis.call('RENAME', key, keys.displaced(key))
+    local new_name = keys.foreign_value(key:sub(#ARGV[1] + #constants.KEY_ROOT + 1))
+    redis.call('RENAME', key, new_name)
     commands.increment_revision() -- The workers restore what they had stored in the key.
-    commands.report('The key ' .. key .. ' had the wrong type, and was renamed to ' .. keys.displaced(key))
+    commands.report('The key ' .. key .. ' had the wrong type, and was renamed to ' .. new_name)
   elseif command == 'HINCRBY' and reply.err:find('not an integer', 1, true) then
     redis.call('HDEL', key, (...))
     commands.report('The key ' .. key .. ' had an invalid counter, which was reset')

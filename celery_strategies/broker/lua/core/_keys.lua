@@ -1,13 +1,8 @@
 -- The Redis keys that scripts use: keys.workers is a name, and keys.jobs(queue, priority, subqueue) returns one.
 -- TEMPLATES in keys.py lists them, and docs/architecture.md describes their contents. scripts.py replaces each use of a
--- template with its text, and likewise Kombu's keys.unacked_index. So only the other keys are here, and a key's name
+-- template with its text, and likewise Kombu's keys.unacked_index. So only Kombu's lists are here, and a key's name
 -- cannot be computed.
 local keys = {}
-
--- Return the name to which a key of the wrong type is moved.
-function keys.displaced(key)
-  return keys.foreign_value(key:sub(#ARGV[1] + #constants.KEY_ROOT + 1))
-end
 
 -- Return the key of the list to which Kombu publishes a priority of a queue. The next message is at the right end.
 function keys.kombu_list(queue, priority)

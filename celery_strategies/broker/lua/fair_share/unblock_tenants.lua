@@ -30,15 +30,6 @@ local function review_main(tenant)
   end
 end
 
--- Return a throttled subqueue to its position on the wait list of its task limit, unless it is unblocked. If it is
--- returned, marks the limit as changed.
-local function review_throttled(subqueue, tenant, limit_id)
-  if not call('ZSCORE', keys.unblocked(queue, priority, tenant), subqueue) then
-    wait_lists.put_back(queue, priority, subqueue)
-    limits.mark_changed(limit_id)
-  end
-end
-
 local cursor, entries = unpack(call('ZSCAN', keys.subqueues(queue, priority), ARGV[4], 'COUNT', 50))
 if #entries > 0 then
   queues.enable_subqueues(queue) -- No heartbeat restores the lost options of a plain queue.
@@ -51,10 +42,11 @@ for i = 1, #entries, 2 do
       wait_lists.remove(limit_id, queue, priority, subqueue)
       limits.mark_changed(limit_id)
     end
-    if throttled_by then
-      review_throttled(subqueue, tenant, throttled_by)
-    else
+    if not throttled_by then
       review_main(tenant)
+    elseif not call('ZSCORE', keys.unblocked(queue, priority, tenant), subqueue) then
+      wait_lists.put_back(queue, priority, subqueue)
+      limits.mark_changed(throttled_by)
     end
   end
 end

@@ -49,13 +49,4 @@ function running.parse(member)
   return member:match('^(.*)%z(%Z*)%z(%Z*)$')
 end
 
--- Return the ids of the limits that begin with a prefix, once for each of their running jobs.
-function running.find_limits(prefix)
-  local limit_ids = {}
-  for _, member in ipairs(call('ZRANGEBYLEX', keys.running, '[' .. prefix, '(' .. prefix .. '\255')) do
-    limit_ids[#limit_ids + 1] = running.parse(member)
-  end
-  return limit_ids
-end
-
 return running

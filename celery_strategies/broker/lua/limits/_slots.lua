@@ -40,8 +40,8 @@ function slots.recount(queue)
     limits.mark_changed(ids.queue_limit(queue))
     -- A tenant at its concurrency has a running job, so the work is bounded by the slots and not by the tenants.
     for _, prefix in ipairs({ ids.tenant_limit(queue, ''), ids.overall_limit('') }) do
-      for _, limit_id in ipairs(require('running').find_limits(prefix)) do
-        limits.mark_changed(limit_id)
+      for _, member in ipairs(call('ZRANGEBYLEX', keys.running, '[' .. prefix, '(' .. prefix .. '\255')) do
+        limits.mark_changed(require('running').parse(member) or '')
       end
     end
   end

@@ -23,12 +23,8 @@ if paid and state.interval_ms > 0 then
     limits.refund(limit_id, paid - cost)
     call('HSET', keys.limit(limit_id), 'refund', math.ceil(surplus))
   end
-  wait_lists.shift(
-    job.queue,
-    job.priority,
-    ids.throttled_subqueue(ids.parse_subqueue(job.subqueue), limit_id),
-    -surplus
-  )
+  local subqueue = ids.throttled_subqueue(ids.parse_subqueue(job.subqueue), limit_id)
+  wait_lists.shift(job.queue, job.priority, subqueue, -surplus)
   job.costs[limit_id] = cost
   jobs.save(job)
 end
