@@ -33,20 +33,14 @@ local function note_if_large(queue, tenant, length, added)
   end
 end
 
--- The jobs of one call that are bound for the back of their tenants' subqueues.
-local Batch = {}
-Batch.__index = Batch
+-- A batch has the jobs of one call that are bound for the back of their tenants' subqueues:
+--   queue, priority, options
+--   lists, by_tenant  an array of references for each tenant: in the order of their first ones, and by its name
 
--- Return an empty batch.
-local function create_batch(queue, priority, options)
-  -- `lists` has an array of references for each tenant, in the order of their first ones.
-  return setmetatable({ queue = queue, priority = priority, options = options, lists = {}, by_tenant = {} }, Batch)
-end
-
--- Push the references, record their weights and limits, list new tenants in the index, and empty the batch.
-function Batch:flush()
-  local queue, priority = self.queue, self.priority
-  for _, list in ipairs(self.lists) do
+-- Push a batch's references, record their weights and limits, list new tenants in the index, and empty the batch.
+local function flush(batch)
+  local queue, priority = batch.queue, batch.priority
+  for _, list in ipairs(batch.lists) do
     local tenant = list.tenant
     fair_share.record_weight(queue, priority, tenant, list.weight, list.is_weight_old)
     local length = #list
@@ -57,40 +51,40 @@ function Batch:flush()
     end
     note_if_large(queue, tenant, length, #list)
     if list.plan then
-      require('plans').record(tenant, list.plan, self.options)
+      require('plans').record(tenant, list.plan, batch.options)
     end
   end
-  self.lists, self.by_tenant = {}, {}
+  batch.lists, batch.by_tenant = {}, {}
 end
 
--- Add a message. A retry that returns to its ordered sequence is pushed to the front at once.
-function Batch:add(message)
-  local queue, priority = self.queue, self.priority
+-- Add a message to a batch. A retry that returns to its ordered sequence is pushed to the front at once.
+local function add(batch, message)
+  local queue, priority = batch.queue, batch.priority
   local envelope = messages.decode(message)
-  local tenant, weight, retried_in = messages.read_headers(envelope, self.options)
+  local tenant, weight, retried_in = messages.read_headers(envelope, batch.options)
   local job = jobs.create(queue, priority, message, envelope)
-  job.state, job.subqueue, job.unsorted = models.RecordState.QUEUED, tenant, not self.options.tenant_header or nil
+  job.state, job.subqueue, job.unsorted = models.RecordState.QUEUED, tenant, not batch.options.tenant_header or nil
   jobs.save(job)
   local is_returning = retried_in and retried_in == ids.sequence(queue, priority, tenant)
-  if is_returning and queues.keeps_order(self.options, tenant) then
-    self:flush()
+  if is_returning and queues.keeps_order(batch.options, tenant) then
+    flush(batch)
     fair_share.record_weight(queue, priority, tenant, weight, true)
     if subqueues.insert(queue, priority, tenant, { job.ref }, { front = true }) then
       subqueues.register(queue, priority, tenant)
     end
     return
   end
-  local list = self.by_tenant[tenant]
+  local list = batch.by_tenant[tenant]
   if not list then
     list = { tenant = tenant }
-    self.lists[#self.lists + 1], self.by_tenant[tenant] = list, list
+    batch.lists[#batch.lists + 1], batch.by_tenant[tenant] = list, list
   end
   list[#list + 1] = job.ref
   local is_old = weight and messages.has_old_headers(envelope)
   if weight and not (is_old and list.weight) then
     list.weight, list.is_weight_old = weight, is_old
   end
-  list.plan = read_plan(tenant, envelope, self.options, list.plan)
+  list.plan = read_plan(tenant, envelope, batch.options, list.plan)
 end
 
 -- Return the index of a list's nth element from the right. Redis takes several times as long to format a number.
@@ -108,7 +102,7 @@ local function fill_batch(batch, list, limit)
     size = math.min(2 * size, MAX_READ)
     for i = #chunk, 1, -1 do -- The oldest message is the last.
       local message = chunk[i]
-      batch:add(message)
+      add(batch, message)
       count, size = count + 1, #message > MAX_SMALL_BYTES and 1 or size
       budget.spend(message)
       if not budget.has_remaining() then
@@ -125,9 +119,10 @@ function classifier.classify(queue, priority, options, batch_size)
   if batch_size <= 0 or not budget.has_remaining() then
     return 0
   end
-  local source, batch = keys.kombu_list(queue, priority), create_batch(queue, priority, options)
+  local source = keys.kombu_list(queue, priority)
+  local batch = { queue = queue, priority = priority, options = options, lists = {}, by_tenant = {} }
   local count = fill_batch(batch, source, batch_size)
-  batch:flush()
+  flush(batch)
   if count > 0 then
     commands.call_list('LTRIM', source, '0', from_end(count + 1))
     subqueues.adjust_size(queue, count)
