@@ -36,15 +36,11 @@ local function end_call(reply)
   return reply
 end
 
-local stand_ins = {}
-
 -- Return a stand-in for a module that most calls do not use. Its file runs when a field is first read.
 local function require_lazily(name)
-  stand_ins[name] = stand_ins[name]
-    or setmetatable({}, {
-      __index = function(_, field)
-        return require(name)[field]
-      end,
-    })
-  return stand_ins[name]
+  return setmetatable({}, {
+    __index = function(_, field)
+      return require(name)[field]
+    end,
+  })
 end

@@ -75,12 +75,10 @@ end
 
 -- Make a heartbeat ask for refresh_reservations.lua when the first of a reservation's limit durations has passed.
 function reservations.plan_refresh(reservation)
-  if reservation.limit_expiry then
-    for _, limit_id in ipairs(reservation.limits or {}) do
-      local key, expiry = keys.worker((reservations.parse_tag(reservation.tag))), reservation.limit_expiry[limit_id]
-      if expiry and expiry < (tonumber(call('HGET', key, 'refresh_at')) or math.huge) then
-        call('HSET', key, 'refresh_at', expiry)
-      end
+  for _, limit_id in ipairs(reservation.limit_expiry and reservation.limits or {}) do
+    local key, expiry = keys.worker((reservations.parse_tag(reservation.tag))), reservation.limit_expiry[limit_id]
+    if expiry and expiry < (tonumber(call('HGET', key, 'refresh_at')) or math.huge) then
+      call('HSET', key, 'refresh_at', expiry)
     end
   end
 end
