@@ -35,11 +35,6 @@ function stats.record(queue, stats_entry, subqueue)
   end
 end
 
--- Count a failure whose run time is unknown.
-function stats.record_failure(queue, task, subqueue)
-  stats.record(queue, '0 failed::' .. task, subqueue)
-end
-
 -- Delete a queue's counts.
 function stats.delete(queue)
   call('DEL', keys.stats(queue), keys.usage_failures(queue))

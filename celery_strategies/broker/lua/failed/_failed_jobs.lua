@@ -77,7 +77,8 @@ function failed_jobs.add(reservation, job, failure, stats_entry)
     stats.record(queue, stats_entry, job.subqueue)
   else
     -- A message that no worker could run may name any task, and the number of counters must be bounded.
-    stats.record_failure(queue, failure.started and messages.read_task(messages.decode(message)) or '', job.subqueue)
+    local task = failure.started and messages.read_task(messages.decode(message)) or ''
+    stats.record(queue, '0 failed::' .. task, job.subqueue) -- The run time is unknown.
   end
   unique.finish(reservation, true)
   failure.stops = subqueues.stops_at_failure(reservation) or nil

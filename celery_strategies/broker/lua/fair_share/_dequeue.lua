@@ -227,7 +227,8 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
   end
   local queue_states, exhausted = check_limits(queue, { options.has_limits and ids.queue_limit(queue) }, options)
   if exhausted then
-    limits.block_queue(exhausted, queue)
+    call('SADD', keys.blocked_queues(exhausted), queue) -- Its workers are woken when the limit has capacity.
+    limits.mark_changed(exhausted)
     return nil
   end
   local list_count = redis.call('EXISTS', unpack(lists))

@@ -252,13 +252,6 @@ function limits.keep_place(limit_id, queue, exhausted)
   end
 end
 
--- Record that a whole queue waits for a limit, so that its workers are woken when the limit has capacity. Marks the
--- limit as changed.
-function limits.block_queue(limit_id, queue)
-  call('SADD', keys.blocked_queues(limit_id), queue)
-  limits.mark_changed(limit_id)
-end
-
 -- If a limit has capacity, unblock its first waiter in each queue; fetching that job unblocks the next waiter, and so
 -- does a timer. If only a rate or a pause is in the way, set a timer for its end instead. A blocked queue without
 -- waiters has its workers woken at once, when there is capacity.
