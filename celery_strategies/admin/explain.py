@@ -31,7 +31,7 @@ from celery_strategies.broker.operations.queries import JobList, get_demand
 from celery_strategies.broker.operations.workers import RunningJob, Worker
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
-from celery_strategies.simulation.fair_share import is_passed_over
+from celery_strategies.simulation.fair_share import is_passed_over, select_first
 from celery_strategies.strategies import STRATEGIES, order_queues
 
 #: The maximum number of jobs, queues, tenants or workers that a reason lists.
@@ -277,18 +277,19 @@ class _Explainer:
 
     def _count_busy(self) -> int:
         """Return how busy ``least_busy`` takes the job's queue to be, once it has passed it over."""
-        queue, tenant = self.queue, self._get_tenant()
-        priority = min((each.priority for each in self.eligible), default=None)
-        waiting = [each for each in self.eligible if each.priority == priority]
-        states = [queue.tenants[each.tenant] for each in waiting]
-        neediest = min(states, key=lambda each: (each.running + 1) / each.weight, default=None)
-        for each in sorted(waiting, key=lambda each: each.virtual_finish_time):
-            if neediest and not is_passed_over(queue.tenants[each.tenant], neediest):
-                tenant = each.tenant
-                break
+        queue, tenant = self.queue, self._get_next_tenant()
         running = sum(job.tenant == tenant for job in queue.running_jobs)
         demand = get_demand(self.store, queue.name, tenant, running, self.snapshot.now)
         return min(len(queue.running_jobs), demand)
+
+    def _get_next_tenant(self) -> str | None:
+        """Return the tenant that goes next in the job's queue, or if none is eligible yet, that of the job."""
+        if not self.eligible:
+            return self._get_tenant()
+        priority = min(each.priority for each in self.eligible)
+        turns = sorted(self.eligible, key=lambda each: each.virtual_finish_time)
+        tenants = [self.queue.tenants[each.tenant] for each in turns if each.priority == priority]
+        return select_first(tenants).name
 
     def _get_rivals(self, worker: Worker) -> list[Queue]:
         """Return the queues from which a worker could fetch a job now."""

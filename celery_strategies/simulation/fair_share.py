@@ -9,6 +9,7 @@ import bisect
 import heapq
 import math
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
@@ -46,6 +47,15 @@ def is_passed_over(tenant: Contender, other: Contender) -> bool:
     return tenant.running / tenant.weight >= (other.running + 1) / other.weight * LOAD_TOLERANCE
 
 
+AnyContender = TypeVar("AnyContender", bound=Contender)
+
+
+def select_first(tenants: Sequence[AnyContender]) -> AnyContender:
+    """Return the first of some tenants, in the order of their turns, that no other passes over."""
+    neediest = min(tenants, key=lambda each: (each.running + 1) / each.weight)
+    return next(each for each in tenants if not is_passed_over(each, neediest))
+
+
 @dataclass
 class _TenantState(Generic[Job]):
     name: str
@@ -58,11 +68,7 @@ class _TenantState(Generic[Job]):
 
 def _select_among(candidates: list[_TenantState[Job]]) -> _TenantState[Job]:
     """Return the first candidate with the lowest finish time among those that no other passes over."""
-    neediest = min(candidates, key=lambda each: (each.running + 1) / each.weight)
-    return min(
-        (each for each in candidates if not is_passed_over(each, neediest)),
-        key=lambda each: each.finish_time,
-    )
+    return select_first(sorted(candidates, key=lambda each: each.finish_time))
 
 
 def _smooth(mean: float | None, value: float) -> float:
