@@ -145,14 +145,13 @@ class Checkpointer:
         self._initial = initial or Checkpoint()
         #: Whether an earlier run has stopped halfway, and the task has yet to ask for its state, or to delete it.
         self.has_unread_state = self.is_resumable and bool(self._initial.state)
-        #: Whether that state is void, because another job may have changed the work since.
-        self._has_lost_lock = (
-            self.has_unread_state and self._initial.is_locked and not has_kept_locks
-        )
-        self.progress = None if self._has_lost_lock else self._initial.progress
+        has_lost_lock = self.has_unread_state and self._initial.is_locked and not has_kept_locks
+        #: Whether it may resume from that state. Without its lock, another job may have changed the work since.
+        self._has_initial_state = self.has_unread_state and not has_lost_lock
+        self.progress = None if has_lost_lock else self._initial.progress
         self._task_name, self._task_id, self._accept = task.name if task else "", task_id, accept
         self._serializer = str(task.serializer) if task else "json"
-        if self._has_lost_lock:
+        if has_lost_lock:
             logger.warning(
                 "Task %s[%s] starts over, because it has not kept its lock",
                 self._task_name,
@@ -195,11 +194,7 @@ class Checkpointer:
     def _read(self) -> list[Any]:
         """Return the task id, state and loop. Those in the message must pass the checks of a message body."""
         saved, self.has_unread_state = self._initial, False
-        if (
-            self._state is not None
-            or self._has_lost_lock
-            or not (saved.state and self.is_resumable)
-        ):
+        if self._state is not None or not self._has_initial_state:
             return (self._state or NO_STATE).decode()
         try:
             # Kombu would pass some content types, and an empty text, without any check.
@@ -402,9 +397,7 @@ class JobCheckpointer(Checkpointer):
         """Run the script, with the checkpoint if that has changed."""
         number, latest = next(self._numbers), (self._state, self.progress)
         properties = None if latest == self._saved else self.build_properties()
-        has_state = bool(
-            self._state.data if self._state else self._initial.state and not self._has_lost_lock
-        )
+        has_state = bool(self._state.data) if self._state else self._has_initial_state
         # A run from the start proves nothing: the job may crash after its loop each time.
         has_advanced = self._loaded_state is not None and self.has_progressed
         tag = self._delivery.reservation.tag
@@ -414,7 +407,7 @@ class JobCheckpointer(Checkpointer):
         self._saved = latest
         return reply
 
-    def _has_advanced(self) -> bool:
+    def _is_past_last_yield(self) -> bool:
         """Return False if the job has not got past its last yield, or ignores its state. It would never finish."""
         has_started_over = self._initial.has_yielded and self._loaded_state is None
         return not has_started_over and self._state != self._loaded_state
@@ -423,7 +416,7 @@ class JobCheckpointer(Checkpointer):
         """Return what Redis needs in order to make the job yield, or None if the job is not ready to."""
         # A job works at least as long as it has needed to catch up, so that yields cannot multiply its run time.
         slice_end = self._catch_up_time + max(self._time_slice, self._catch_up_time)
-        if self._get_elapsed() < slice_end or not self._has_advanced():
+        if self._get_elapsed() < slice_end or not self._is_past_last_yield():
             return None
         context = self._delivery.context
         return Competition(

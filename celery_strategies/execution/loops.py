@@ -94,9 +94,8 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
     async def __aiter__(self) -> AsyncIterator[T]:
         items = self._items
         if is_queryset(items) and (self._key or not get_checkpointer().is_resumable):
-            items = [
-                row async for row in items
-            ]  # Django refuses the query behind len() in a coroutine.
+            # Django refuses the query behind len() in a coroutine.
+            items = [row async for row in items]
         items = self._begin(items)
         async for item in items if isinstance(items, AsyncIterable) else _to_async(items):
             if self._advance(item):

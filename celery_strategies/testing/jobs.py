@@ -81,7 +81,7 @@ class YieldingCheckpointer(JobCheckpointer):
     """Make a job yield at each checkpoint at which it has a new state."""
 
     def _must_leave_slot(self) -> bool:
-        return self._has_advanced()
+        return self._is_past_last_yield()
 
 
 class HeldDelivery(TaskDelivery):
