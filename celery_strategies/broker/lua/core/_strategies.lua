@@ -43,7 +43,7 @@ function strategies.round_robin(count, previous, _, turns)
 end
 
 -- Try the queue with the fewest running jobs first. Equals take turns.
-function strategies.least_busy(count, _, _, turns, count_busy)
+function strategies.least_busy(_, _, _, turns, count_busy)
   local counts = count_busy(turns)
   return sort_by(turns, function(position)
     return counts[position]
