@@ -28,22 +28,19 @@ end
 -- follows every script that does not call it itself. A module that has put off such work is already loaded.
 local function end_call(reply)
   if this_call.changed_limits then
-    loaded.limits.finish()
-  elseif this_call.activated_queues then
+    loaded.limits.unblock_changed()
+  end
+  if this_call.activated_queues then
     loaded.fair_share.wake_workers()
   end
   return reply
 end
 
-local stand_ins = {}
-
 -- Return a stand-in for a module that most calls do not use. Its file runs when a field is first read.
 local function require_lazily(name)
-  stand_ins[name] = stand_ins[name]
-    or setmetatable({}, {
-      __index = function(_, field)
-        return require(name)[field]
-      end,
-    })
-  return stand_ins[name]
+  return setmetatable({}, {
+    __index = function(_, field)
+      return require(name)[field]
+    end,
+  })
 end

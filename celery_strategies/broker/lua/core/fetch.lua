@@ -277,12 +277,7 @@ local function has_jobs(position)
   end
   local queue, digits = queue_names[position], priorities[position]
   local has_subqueues = encoded_options[position] and require('queues').has_subqueues(queue, digits)
-  for priority in (has_subqueues and digits or ''):gmatch('%d') do
-    if require('fair_share').has_eligible(queue, priority) then
-      return true
-    end
-  end
-  return false
+  return has_subqueues and require('fair_share').has_eligible(queue, digits)
 end
 
 -- Set the marker of the queue at a position, for the next idle worker. Jobs that an empty fetch has left behind may not
@@ -292,9 +287,9 @@ local function pass_marker(position, has_fetched)
   if call('ZSCORE', keys.marker(queue), models.Marker.JOB) then
     return -- As in every fetch while all workers are busy.
   elseif not has_jobs(position) then
-    require('markers').set(queue, models.Marker.WATCH)
+    require('queues').set_marker(queue, models.Marker.WATCH)
   elseif has_fetched then
-    require('markers').set(queue, models.Marker.JOB)
+    require('queues').set_marker(queue, models.Marker.JOB)
   end
 end
 

@@ -168,11 +168,13 @@ function limits.charge(limit_id, state, cost)
   limits.mark_changed(limit_id)
 end
 
--- Count a reserved job toward a limit's concurrency, and charge() its cost, by default 1. The caller must
--- have checked that the limit has capacity.
+-- Count a reserved job toward a limit's concurrency, and charge() its cost, by default 1. The caller must have checked
+-- that the limit has capacity, and must save the reservation.
 function limits.acquire(limit_id, reservation, state, cost)
   running.add(limit_id, ids.parse_subqueue(reservation.subqueue), reservation.tag)
   limits.charge(limit_id, state, cost or 1)
+  reservation.limits = reservation.limits or {}
+  table.insert(reservation.limits, limit_id)
 end
 
 -- Note that the number of a limit's running jobs has changed. For a tenant's limit, so has the tenant's load.
@@ -215,7 +217,7 @@ local function hand_over(limit_id, tenant, freed_in)
 end
 
 -- Stop counting a job toward a limit's concurrency, and return `refund` units to its rate, if that is a number. Marks
--- the limit as changed: finish() unblocks the waiters.
+-- the limit as changed.
 function limits.release(limit_id, reservation, refund)
   local tenant = ids.parse_subqueue(reservation.subqueue)
   if limit_id == ids.tenant_limit(reservation.queue, tenant) then
@@ -248,13 +250,6 @@ function limits.keep_place(limit_id, queue, exhausted)
     call('HSET', key, 'kept_for', queue)
     call('HDEL', key, 'kept_until')
   end
-end
-
--- Record that a whole queue waits for a limit, so that its workers are woken when the limit has capacity. Marks the
--- limit as changed.
-function limits.block_queue(limit_id, queue)
-  call('SADD', keys.blocked_queues(limit_id), queue)
-  limits.mark_changed(limit_id)
 end
 
 -- If a limit has capacity, unblock its first waiter in each queue; fetching that job unblocks the next waiter, and so
@@ -328,7 +323,8 @@ local function review_expiry(limit_id)
   end
 end
 
--- Run unblock_waiters() and review_expiry() for each limit that has changed since the last call.
+-- Run unblock_waiters() and review_expiry() for each limit that has changed since the last call. end_call() in
+-- _prelude.lua does that at the latest.
 function limits.unblock_changed()
   local limit_ids = this_call.changed_limits or {}
   this_call.changed_limits = nil
@@ -336,13 +332,6 @@ function limits.unblock_changed()
     unblock_waiters(limit_id)
     review_expiry(limit_id)
   end
-end
-
--- Unblock the waiters of changed limits, then wake the workers of each queue that gained an eligible job which this
--- script has not fetched itself. end_call() in _prelude.lua calls this.
-function limits.finish()
-  limits.unblock_changed()
-  fair_share.wake_workers()
 end
 
 return limits

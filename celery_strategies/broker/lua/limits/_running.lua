@@ -25,11 +25,6 @@ function running.count_tenant(limit_id, tenant)
   return running.count(limit_id .. '\0' .. tenant)
 end
 
--- Return whether a job counts toward a limit.
-function running.contains(limit_id, tenant, tag)
-  return call('ZSCORE', keys.running, limit_id .. '\0' .. tenant .. '\0' .. tag) and true
-end
-
 -- Return the member for a job and a limit. What counts for a tenant in a queue has a second one, for its overall limit.
 -- That takes no further command, and a new limit knows the jobs that are already running.
 local function get_members(limit_id, tenant, tag)
@@ -52,15 +47,6 @@ end
 -- Return the limit id, the tenant and the delivery tag in a member of the set, or nils if it is malformed.
 function running.parse(member)
   return member:match('^(.*)%z(%Z*)%z(%Z*)$')
-end
-
--- Return the ids of the limits that begin with a prefix, once for each of their running jobs.
-function running.find_limits(prefix)
-  local limit_ids = {}
-  for _, member in ipairs(call('ZRANGEBYLEX', keys.running, '[' .. prefix, '(' .. prefix .. '\255')) do
-    limit_ids[#limit_ids + 1] = running.parse(member)
-  end
-  return limit_ids
 end
 
 return running
