@@ -143,7 +143,7 @@ class Checkpointer:
         self.is_resumable = task is not None and is_resumable(task)
         self.arguments = arguments
         self._initial = initial or Checkpoint()
-        #: Whether an earlier run has stopped halfway, and the task has yet to ask for its state, or to delete it.
+        #: Whether an earlier run has stopped halfway, and the task has yet to resume, start over or delete its state.
         self.has_unread_state = self.is_resumable and bool(self._initial.state)
         has_lost_lock = self.has_unread_state and self._initial.is_locked and not has_kept_locks
         #: Whether it may resume from that state. Without its lock, another job may have changed the work since.
@@ -181,7 +181,7 @@ class Checkpointer:
                 f"checkpointed: the job cannot resume, because it has stopped in {earlier.description}, "
                 f"and now loops over {loop.description}. Items that may change need a key"
             )
-        self.loop = loop if position is None else earlier
+        self.loop, self.has_unread_state = loop if position is None else earlier, False
         return position, self.loop
 
     def end_loop(self) -> Awaitable[None]:
@@ -193,7 +193,9 @@ class Checkpointer:
     @shielded
     def _read(self) -> list[Any]:
         """Return the task id, state and loop. Those in the message must pass the checks of a message body."""
-        saved, self.has_unread_state = self._initial, False
+        saved = self._initial
+        # A job that has lost its lock reads None, and so might take its own half of the work for another job's.
+        self.has_unread_state &= not self._has_initial_state
         if self._state is not None or not self._has_initial_state:
             return (self._state or NO_STATE).decode()
         try:
@@ -215,8 +217,9 @@ class Checkpointer:
         """Return the state that a checkpoint may save, if any."""
         if state is ... or not self.is_resumable:
             return None
-        if state is None:
+        if state is None or not self._has_initial_state:
             self.has_unread_state = False
+        if state is None:
             return NO_STATE
         serialized = self._serialize(state, self.loop)
         if not django.is_in_transaction():

@@ -70,7 +70,8 @@ def last_checkpoint(default: Any = None) -> Any:
     serializer: JSON turns a tuple into a list.
 
     A job that has stopped halfway fails with `CheckpointError` if it then returns without having called this, entered
-    its `checkpointed()` loop, or deleted its state with `checkpoint(None)`.
+    its `checkpointed()` loop, or deleted its state with `checkpoint(None)`. One that has lost its lock must do more
+    than call this: it must enter its loop, or save or delete a state.
 
     Args:
         default: The result if the job has no state. A task without `resumable=True` never has one.

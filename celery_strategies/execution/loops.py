@@ -80,6 +80,8 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
         #: The key or the number of the latest item that the job has begun, and the key that this run has last read.
         self._position: Any = None
         self._previous_key: Any = None
+        #: The key of this run's last item, if known.
+        self._last_key: Any = None
         #: The length of a collection that must not change during the loop.
         self._length: int | None = None
 
@@ -106,7 +108,7 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
     def _begin(self, items: Any) -> Any:
         """Read where the job's last run has stopped, and return the items to read in this one."""
         self._checkpointer = checkpointer = get_checkpointer()
-        total, last_key = self._total, None
+        total = self._total
         if checkpointer.is_resumable and not self._key and is_queryset(items):
             self._paginator = rows = KeysetPaginator(items, self._batch_size)
             self._resume(Loop(rows.description, total))
@@ -125,8 +127,8 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
             return items[self._loop.done :]
         if (isinstance(items, Reversible) and isinstance(items, Sized)) or is_queryset(items):
             self._length = len(items)
-            last_key = self._key(next(reversed(items))) if self._length else None
-        self._resume(Loop("items with a key", total, last_key))
+            self._last_key = _to_tuples(self._key(next(reversed(items)))) if self._length else None
+        self._resume(Loop("items with a key", total, self._last_key))
         return items
 
     def _resume(self, loop: Loop) -> None:
@@ -149,6 +151,9 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
                 )
             self._previous_key = position
             is_late = loop.last_key is not None and position > loop.last_key
+            if is_late and loop.done <= (loop.total or 0):
+                # One of the first run's items is missing. Its key may have changed, as `updated_at` does.
+                loop, is_late = loop._replace(last_key=self._last_key), False
             if self._position is not None and (is_late or not position > self._position):
                 return False
         self._position, self._loop = position, loop

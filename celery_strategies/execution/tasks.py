@@ -96,9 +96,9 @@ def _check_ending(job: TaskDelivery) -> None:
     is_over = not (job.has_retried or job.is_retry_cancelled or job.is_interrupted)
     if is_over and job.checkpointer is not None and job.checkpointer.has_unread_state:
         raise CheckpointError(
-            f"Task {job.request.type} had stopped halfway, and has now returned without entering its checkpointed() "
-            "loop or calling last_checkpoint(), so the rest of its work is not done. A guard against a second run "
-            "must let the job pass if last_checkpoint() is not None. To give the work up, call checkpoint(None)"
+            f"Task {job.request.type} had stopped halfway, and has now returned without resuming or starting over, "
+            "so the rest of its work is not done. A guard against a second run must let the job's own id pass. "
+            "To give the work up, call checkpoint(None)"
         )
 
 

@@ -120,7 +120,8 @@ class FairQueue(Generic[Job]):
         if len(tenant.jobs) == 1:
             tie_breaker = min(len(self._idle) + len(self._busy), TIE_RANGE - 1)
             latest = self._virtual_time - TIE_RANGE
-            earliest = max(0, latest - self._get_span(CREDIT_JOBS))
+            is_cold = self._by_time and not self._mean_run_times
+            earliest = 0 if is_cold else max(0, latest - self._get_span(CREDIT_JOBS))
             start = max(earliest, min(latest, tenant.last_turn))
             stride = self._get_stride(tenant)
             if not tenant.running and (mean := self._mean_run_times.get(None)):

@@ -111,3 +111,17 @@ def test_quiet_tenants_keep_their_head_start_while_they_wait_for_each_other(flee
     run(40)
     fleet.publish(" ".join(f"quiet{number}-*1" for number in range(30)))
     assert run(31) == "q" * 30 + "b"
+
+
+def test_tenants_that_arrive_before_any_job_has_ended_get_their_first_turns_first(fleet, clock):
+    fleet.store.set_queue_options("jobs", replace(FAIR, share_by_time=True))
+    slot = fleet.slot()
+    fleet.publish("a*9 b*9")
+    assert slot.fetch() == "a1"
+    fleet.publish("c*9 d*9")
+    fleet.classify()
+    starts = []
+    for _ in range(4):
+        clock.advance(0.1)
+        starts.append(slot.fetch())
+    assert starts[:3] == ["b1", "c1", "d1"]

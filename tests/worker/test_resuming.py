@@ -237,6 +237,22 @@ def test_a_loop_with_a_key_keeps_its_last_key_and_its_total(task, make_worker, c
     assert (result.state, seen) == ("SUCCESS", [("a", None), ("b", 0.25), ("c", 0.5), ("d", 0.75)])
 
 
+def test_an_item_whose_key_moves_past_the_last_one_is_not_skipped(task, make_worker):
+    updated_at, seen = {"a": 1, "b": 2, "c": 3}, []
+
+    @task
+    def long():
+        for name in checkpointed(sorted(updated_at, key=updated_at.get), key=updated_at.get):
+            seen.append(name)
+            updated_at["b"] = 4
+            worker.context.table.worker.stopping = True
+
+    result, worker = long.delay(), make_worker()
+    while worker.step():
+        worker.context.table.worker.stopping = False
+    assert (result.state, seen) == ("SUCCESS", ["a", "c", "b"])
+
+
 # A state never runs ahead of the work
 
 
@@ -544,6 +560,25 @@ def test_a_job_that_has_given_up_its_lock_starts_over(
         command("jobs retry a -f")
     worker.run_for(clock, 1)
     assert "".join(done) == "01" + expected
+
+
+@pytest.mark.parametrize(("guard", "state"), [(True, "FAILURE"), (False, "SUCCESS")])
+def test_a_job_that_has_lost_its_lock_must_start_over(task, clock, make_worker, guard, state):
+    runs = []
+
+    @task
+    @limit(to=1)
+    def long():
+        runs.append(last_checkpoint())
+        if guard and runs == [None, None]:
+            return
+        checkpoint("halfway")
+        if len(runs) == 1:
+            raise long.retry(countdown=0)
+
+    result = long.delay()
+    make_worker().run_for(clock, 1)
+    assert (result.state, runs) == (state, [None, None])
 
 
 def test_a_void_state_stays_void_while_the_job_keeps_its_new_lock(task, clock, make_worker):
