@@ -251,8 +251,8 @@ class _Explainer:
 
     def check_strategy(self) -> Iterator[str]:
         """Report the queues that each consumer's strategy would serve first."""
-        count = self._count_busy()
         for worker in self.queue.consumers:
+            count = self._count_busy(worker)
             preferred = [
                 f"{queue.name} ({format_count(queue.counts.backlog)})"
                 for queue in self._get_rivals(worker)
@@ -275,10 +275,13 @@ class _Explainer:
             if count := self._count_jobs_above(queue, self.job_list.priority):
                 yield f"{name} has {format_count(count, 'higher-priority job')}"
 
-    def _count_busy(self) -> int:
-        """Return how busy ``least_busy`` takes the job's queue to be, once it has passed it over."""
+    def _count_busy(self, worker: Worker) -> int:
+        """Return how busy a worker with ``least_busy`` takes the job's queue to be, once it has passed it over."""
         queue, tenant = self.queue, self._get_next_tenant()
         running = sum(job.tenant == tenant for job in queue.running_jobs)
+        own = {(job.queue, job.tenant) for job in worker.running_jobs}
+        if worker.slots > 1 and (queue.name, tenant) not in own:
+            running = 0
         demand = get_demand(self.store, queue.name, tenant, running, self.snapshot.now)
         return min(len(queue.running_jobs), demand)
 

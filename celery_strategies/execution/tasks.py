@@ -35,6 +35,8 @@ def observe_task(task: Task) -> None:
     else:  # The app's own method may do the work itself, for example by running a coroutine.
         _wrap_once(task_class, "__call__", _observe_function, task_class)
     _wrap_once(task, "retry", _observe_retry)
+    if getattr(task, "resumable", False):
+        _wrap_once(task, "before_start", _observe_before_start)
 
 
 def get_retry_cause() -> BaseException | None:
@@ -100,6 +102,22 @@ def _check_ending(job: TaskDelivery) -> None:
             "so the rest of its work is not done. A guard against a second run must let the job's own id pass. "
             "To give the work up, call checkpoint(None)"
         )
+
+
+def _observe_before_start(handler: Callable[..., object]) -> Callable[..., object]:
+    """Return a ``Task.before_start`` that cannot ignore a job which has stopped halfway."""
+
+    def before_start(task_id: str, *args: object, **kwargs: object) -> object:
+        try:
+            return handler(task_id, *args, **kwargs)
+        except Ignore:
+            job = get_current_delivery()
+            if isinstance(job, TaskDelivery) and job.request.id == task_id:
+                job.get_checkpointer()
+                _check_ending(job)
+            raise
+
+    return before_start
 
 
 def _observe_retry(retry: Callable[..., object]) -> Callable[..., object]:

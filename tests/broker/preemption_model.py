@@ -105,7 +105,9 @@ class PreemptionModel:
             lead = job.priority - waiting[0].priority if is_compared else 0
             outranks = worker.strategy == "priority" and queue in queues[: queues.index(job.queue)]
             answers = (
-                self._compare_queues(queue, job) if worker.strategy == "least_busy" else [outranks]
+                self._compare_queues(worker, queue, job)
+                if worker.strategy == "least_busy"
+                else [outranks]
             )
             may, must = (lead > 0 or (lead == 0 and each(answers)) for each in (any, all))
             if lead == 0 and queue == job.queue and self._model.options[queue].tenant_header:
@@ -121,11 +123,13 @@ class PreemptionModel:
             certain |= {queue} if must else set()
         return possible, set() if may_refuse else certain
 
-    def _compare_queues(self, queue: str, job: Job) -> list[bool]:
+    def _compare_queues(self, worker: Worker, queue: str, job: Job) -> list[bool]:
         """Return whether a queue is less busy than that of a running job, for each demand that it may have."""
         count, own = self._model.count_queue(queue), self._model.count_queue(job.queue)
         is_stalled = abs(self._model.now - self._simulation.started_at[queue]) >= YIELD_PAUSE_MS
-        demands = self._simulation.get_demands(queue) if is_stalled and queue != job.queue else []
+        demands = (
+            self._simulation.get_demands(worker, queue) if is_stalled and queue != job.queue else []
+        )
         return [min(count, demand) < own for demand in demands or [count]]
 
     def _compare_holdings(

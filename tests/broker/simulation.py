@@ -284,7 +284,7 @@ class Simulation:
         self._passed_on |= {job.queue, woken_for}
         return job
 
-    def get_demands(self, queue: str) -> list[int]:
+    def get_demands(self, worker: Worker, queue: str) -> list[int]:
         """Return the values that a queue's demand may have, since the model does not know whose turn it is."""
         model, key = self.model, self.store.keys.run_times(queue)
         pause_ms, demands = max(1, abs(model.now - self.started_at[queue])), []
@@ -294,6 +294,10 @@ class Simulation:
                 mean, recent, borrowed = self.store.connection.execute("HMGET", key, *fields)
                 pace = int(max(float(mean or 0), float(recent or 1000)) / pause_ms)
                 counts = [model.count_running(queue, tenant)] if tenant else [0, int(borrowed or 0)]
+                limit = LimitId.for_tenant(queue, tenant or "")
+                own = (each.job.acquired for each in worker.deliveries.values())
+                if tenant and worker.slots > 1 and not any(limit in each for each in own):
+                    counts = [0]
                 demands += [count + pace for count in counts]
         return demands
 
@@ -301,7 +305,7 @@ class Simulation:
         self, worker: Worker, fetched: Job | None, acked: Job | None, queue: str
     ) -> int:
         """Return how busy a queue is for least_busy: at least if the job was *fetched* from it, and else at most."""
-        count, demands = self.model.count_queue(queue), self.get_demands(queue)
+        count, demands = self.model.count_queue(queue), self.get_demands(worker, queue)
         later = worker.served[worker.served.index(queue) + 1 :] if queue in worker.served else None
         if fetched and fetched.queue == queue:
             may_apply = later != [] or (acked and acked.queue == queue)

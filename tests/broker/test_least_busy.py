@@ -191,6 +191,18 @@ def test_a_tenants_own_jobs_count_against_it(fleet, clock, own, expected):
     assert turn_over(slots[8:], clock, 60, 1) == expected
 
 
+@pytest.mark.parametrize(("slot_count", "expected"), [(1, "bbbb"), (3, "hbbbbb")])
+def test_a_shared_worker_lends_one_of_several_slots_to_a_tenant_that_fills_other_workers(
+    fleet, clock, slot_count, expected
+):
+    slots = start_worker(fleet, slot_count)
+    fleet.heartbeat("mailer")
+    fleet.publish("hog*9", "mail")
+    fetch([fleet.slot("mail", "least_busy", "mailer") for _ in range(4)])
+    fleet.publish("bulk*9", "exports")
+    assert fetch(slots) + turn_over(slots[-1:], clock, 2, 3) == expected
+
+
 def test_one_long_job_that_has_ended_does_not_slow_down_all_new_tenants(fleet, clock):
     slots = start_worker(fleet, 5)
     fleet.publish("early*1 w*1 x*1 y*1 z*1", "mail")

@@ -216,6 +216,24 @@ def test_crashes_count_from_the_last_progress(task, make_worker, redis, dies_at,
     assert json.loads(redis.client.rpop("jobs"))["properties"]["crashes"] == crashes
 
 
+def test_a_guard_in_before_start_fails_a_job_that_has_stopped_halfway(task, make_worker):
+    done = []
+
+    def before_start(self, task_id, args, kwargs):
+        if done:
+            raise Ignore
+
+    def work():
+        for step in checkpointed(range(3)):
+            done.append(step)
+            worker.context.table.worker.stopping = True
+
+    result, worker = task(work, before_start=before_start).delay(), make_worker()
+    while worker.step():
+        worker.context.table.worker.stopping = False
+    assert (result.state, done) == ("FAILURE", [0])
+
+
 # A loop keeps what it has fixed at its start
 
 

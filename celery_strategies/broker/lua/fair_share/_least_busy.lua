@@ -18,6 +18,14 @@ local keys = require('keys')
 
 local least_busy = {}
 
+-- Return the running jobs of a turn's tenant, or 0 if the worker of a delivery tag has several slots and runs none of
+-- them. The queue's other workers may be stuck in those jobs.
+local function count_own(turn, tag)
+  local limit_id, worker_id = ids.tenant_limit(turn.queue, turn.tenant), require('reservations').parse_tag(tag)
+  local is_elsewhere = turn.count > 0 and require('running').count_tenant(limit_id, turn.tenant, worker_id) == 0
+  return is_elsewhere and tonumber(call('HGET', keys.worker(worker_id), 'slots') or 0) > 1 and 0 or turn.count
+end
+
 -- Return the `count` of a queue's running jobs, or its demand if that is lower and the queue has started nothing for
 -- `min_pause_ms`. `priorities` is a string of digits, and `reservation` is as for dequeue.peek().
 function least_busy.discount(count, queue, priorities, reservation, min_pause_ms)
@@ -33,7 +41,7 @@ function least_busy.discount(count, queue, priorities, reservation, min_pause_ms
     local turn = require('dequeue').peek(reservation, queue, priority)
     if turn then
       local tenant = turn == true and ids.NO_TENANT or turn.tenant
-      local own = tenant == ids.NO_TENANT and (borrowed or 0) or turn.count
+      local own = tenant == ids.NO_TENANT and (borrowed or 0) or count_own(turn, reservation.tag)
       return math.min(count, own + math.floor(math.max(recent, call('HGET', key, tenant) or 0) / pause_ms))
     end
   end

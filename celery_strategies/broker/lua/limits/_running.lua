@@ -9,20 +9,24 @@ local keys = require('keys')
 
 local running = {}
 
+-- Return the number of members that begin with a prefix.
+local function count_members(prefix)
+  return call('ZLEXCOUNT', keys.running, '[' .. prefix, '(' .. prefix .. '\255')
+end
+
 -- Return the number of running jobs that count toward a limit.
 function running.count(limit_id)
-  return call('ZLEXCOUNT', keys.running, '[' .. limit_id .. '\0', '(' .. limit_id .. '\1')
+  return count_members(limit_id .. '\0')
 end
 
 -- Return the number of running jobs of a queue that has tenants, or whose workers use least_busy.
 function running.count_queue(queue)
-  local prefix = ids.tenant_limit(queue, '')
-  return call('ZLEXCOUNT', keys.running, '[' .. prefix, '(' .. prefix .. '\255')
+  return count_members(ids.tenant_limit(queue, ''))
 end
 
--- Return the number of a tenant's running jobs that count toward a limit.
-function running.count_tenant(limit_id, tenant)
-  return running.count(limit_id .. '\0' .. tenant)
+-- Return the number of a tenant's running jobs that count toward a limit, on one worker or with nil on all.
+function running.count_tenant(limit_id, tenant, worker_id)
+  return count_members(limit_id .. '\0' .. tenant .. '\0' .. (worker_id and worker_id .. ':' or ''))
 end
 
 -- Return the member for a job and a limit. What counts for a tenant in a queue has a second one, for its overall limit.
