@@ -213,7 +213,7 @@ def test_the_jobs_that_fill_a_limit_are_reported(reasons, publish, store, fake_w
 @pytest.mark.parametrize("seed", range(24))
 @pytest.mark.slow
 def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
-    app, publish, store, fake_worker, seed, strategy
+    app, publish, store, fake_worker, clock, seed, strategy
 ):
     """Whatever the strategy, with random queues, tenants, weights, caps, pauses, limits and priorities."""
     rng = random.Random(seed)
@@ -242,7 +242,8 @@ def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
     web1 = fake_worker("web1", "a b c", strategy=strategy, slots=20)
     jobs, running = set(), {}
     for slot in range(20):
-        store.heartbeat("web1", web1.info)  # On a busy machine, this loop outlasts the lease.
+        clock.advance(slot % 3 / 4)  # What least_busy does depends on the time since each start.
+        store.heartbeat("web1", web1.info)
         if slot < 14:
             where = {"queue": rng.choice("abc"), "priority": rng.choice([0, 3])}
             jobs.add(publish("a", rng.choice("xyz"), **where))

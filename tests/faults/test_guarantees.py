@@ -43,6 +43,8 @@ def test_scheduled_jobs_survive_container_kills_while_they_are_set_aside(redis, 
         )
         worker.crash()
     wait_until(lambda: redis.client.zcard("strategies:workers") == 1, "both are recovered")
+    # A recovered job returns to Kombu's list in a second call.
+    wait_until(lambda: not redis.client.exists("strategies:outbox"), "the outbox is empty")
     assert redis.client.llen("jobs") + redis.client.zcard("strategies:{jobs}:scheduled") == 20_000
 
 
