@@ -121,7 +121,8 @@ class FairQueue(Generic[Job]):
             tie_breaker = min(len(self._idle) + len(self._busy), TIE_RANGE - 1)
             latest = self._virtual_time - TIE_RANGE
             is_cold = self._by_time and not self._mean_run_times
-            earliest = 0 if is_cold else max(0, latest - self._get_span(CREDIT_JOBS))
+            credit = self._get_stride(tenant) if is_cold else self._get_span(CREDIT_JOBS)
+            earliest = max(0, latest - credit)
             start = max(earliest, min(latest, tenant.last_turn))
             stride = self._get_stride(tenant)
             if not tenant.running and (mean := self._mean_run_times.get(None)):

@@ -364,9 +364,9 @@ end
 local function get_first_finish_time(state, count)
   local tie_breaker = math.min(call('ZCARD', keys.subqueues(state.queue, state.priority)), TIE_RANGE - 1)
   local latest, last_turn = state.virtual_time - TIE_RANGE, state.share_by_time and get_usage(state).last_turn or 0
-  -- Until a job has ended, the strides are guesses, and must not put one quiet tenant a whole round behind another.
+  -- Until a job has ended, the credit is one stride. That is a guess, and must not put a tenant behind served ones.
   local is_cold = state.share_by_time and not get_usage(state).queue_mean
-  local earliest = is_cold and 0 or math.max(0, latest - get_span(state, constants.CREDIT_JOBS))
+  local earliest = math.max(0, latest - (is_cold and compute_stride(state) or get_span(state, constants.CREDIT_JOBS)))
   local start = math.max(earliest, math.min(latest, last_turn))
   -- The mean of a tenant without a running job may be that of one long job, days ago.
   local usage = state.share_by_time and count == 0 and get_usage(state) or {}
