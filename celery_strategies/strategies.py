@@ -54,17 +54,17 @@ def least_busy(lengths: Counts, previous: str | None, running: Counts) -> list[s
     return sorted(round_robin(lengths, previous, running), key=lambda queue: running.get(queue, 0))
 
 
-def compute_demand(running: int, mean: float | None, recent: float | None, pause: float) -> int:
+def compute_demand(running: int, mean: float | None, recent: float | None, gap: float) -> int:
     """Return how busy a queue that was passed over counts at most. ``_least_busy.lua`` explains the rule.
 
     Args:
         running: The running jobs of the queue's next tenant.
         mean: The mean seconds of that tenant's jobs, if any has ended.
         recent: The lower of the queue's mean and its last run time, if any job has ended.
-        pause: The seconds since the queue's last start.
+        gap: The seconds since the queue's last start.
     """
     run_time = max(mean or 0, recent or DEFAULT_RUN_TIME_MS / 1000)
-    return running + math.floor(run_time / max(0.001, pause))
+    return running + math.floor(run_time / max(0.001, gap))
 
 
 FUNCTIONS = {each.__name__: each for each in (priority, round_robin, max_len, min_len, least_busy)}

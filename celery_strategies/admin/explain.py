@@ -252,7 +252,7 @@ class _Explainer:
     def check_strategy(self) -> Iterator[str]:
         """Report the queues that each consumer's strategy would serve first."""
         for worker in self.queue.consumers:
-            count = self._count_busy(worker)
+            count = self._count_busy(worker) if worker.strategy == "least_busy" else 0
             preferred = [
                 f"{queue.name} ({format_count(queue.counts.backlog)})"
                 for queue in self._get_rivals(worker)

@@ -105,9 +105,9 @@ RUN_TIME_SMOOTHING = 8
 RECENT_FIELD = f"{ID_SEPARATOR}recent"
 STARTED_AT_FIELD, BORROWED_FIELD = f"{ID_SEPARATOR}started_at", f"{ID_SEPARATOR}borrowed"
 #: A queue begins to borrow only after it has started nothing for this long, because finding its next tenant is costly.
-BORROW_PAUSE_MS = 50
+BORROW_GAP_MS = 50
 #: The same for a slot whose job would have to yield. Otherwise jobs would keep yielding between equally busy queues.
-YIELD_PAUSE_MS = 1000
+YIELD_GAP_MS = 1000
 
 # Workers
 

@@ -181,7 +181,8 @@ class Checkpointer:
                 f"checkpointed: the job cannot resume, because it has stopped in {earlier.description}, "
                 f"and now loops over {loop.description}. Items that may change need a key"
             )
-        self.loop, self.has_unread_state = loop if position is None else earlier, False
+        self.loop = loop if position is None else earlier
+        self.has_unread_state = False
         return position, self.loop
 
     def end_loop(self) -> Awaitable[None]:
@@ -194,8 +195,9 @@ class Checkpointer:
     def _read(self) -> list[Any]:
         """Return the task id, state and loop. Those in the message must pass the checks of a message body."""
         saved = self._initial
-        # A job that has lost its lock reads None, and so might take its own half of the work for another job's.
-        self.has_unread_state &= not self._has_initial_state
+        # A job that has lost its lock reads None. Its guard might then return, so it must also start over.
+        if self._has_initial_state:
+            self.has_unread_state = False
         if self._state is not None or not self._has_initial_state:
             return (self._state or NO_STATE).decode()
         try:

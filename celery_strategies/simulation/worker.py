@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable
 from typing import Generic, NamedTuple
 
-from celery_strategies.broker.constants import BORROW_PAUSE_MS
+from celery_strategies.broker.constants import BORROW_GAP_MS
 from celery_strategies.simulation.fair_share import FairQueue, Job, Start
 from celery_strategies.strategies import CustomStrategy, compute_demand, order_queues
 
@@ -65,11 +65,11 @@ class SimulatedWorker(Generic[Job]):
         for name in reversed(self._lengths):
             queue, count = self._queues[name], self._queues[name].running
             had_slot = ended and ended.is_borrowed and ended.queue == name
-            pause = now - self._started_at[name]
+            gap = now - self._started_at[name]
             is_passed_over = count > min(counts.values(), default=count)
-            if queue and (had_slot or (is_passed_over and 1000 * pause >= BORROW_PAUSE_MS)):
+            if queue and (had_slot or (is_passed_over and 1000 * gap >= BORROW_GAP_MS)):
                 tenant, running, mean = queue.peek()
                 own = running if tenant else self._borrowed[name]
-                count = min(count, compute_demand(own, mean, queue.recent_run_time, pause))
+                count = min(count, compute_demand(own, mean, queue.recent_run_time, gap))
             counts[name] = count
         return counts

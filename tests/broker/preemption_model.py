@@ -10,7 +10,7 @@ from collections.abc import Callable
 from operator import le, lt
 from typing import TYPE_CHECKING, NamedTuple
 
-from celery_strategies.broker.constants import YIELD_PAUSE_MS
+from celery_strategies.broker.constants import YIELD_GAP_MS
 from celery_strategies.broker.models import LimitId
 from tests.broker.model import Job
 
@@ -126,7 +126,7 @@ class PreemptionModel:
     def _compare_queues(self, worker: Worker, queue: str, job: Job) -> list[bool]:
         """Return whether a queue is less busy than that of a running job, for each demand that it may have."""
         count, own = self._model.count_queue(queue), self._model.count_queue(job.queue)
-        is_stalled = abs(self._model.now - self._simulation.started_at[queue]) >= YIELD_PAUSE_MS
+        is_stalled = abs(self._model.now - self._simulation.started_at[queue]) >= YIELD_GAP_MS
         demands = (
             self._simulation.get_demands(worker, queue) if is_stalled and queue != job.queue else []
         )

@@ -14,7 +14,7 @@ from random import Random
 from typing import Any
 
 from celery_strategies.broker.constants import (
-    BORROW_PAUSE_MS,
+    BORROW_GAP_MS,
     BORROWED_FIELD,
     RECENT_FIELD,
     SEQUENCE_HEADER,
@@ -312,7 +312,7 @@ class Simulation:
             return min([count, *demands]) if may_apply else count
         later = worker.served if later is None else later
         is_passed_over = any(self.model.count_queue(each) < count for each in later)
-        is_passed_over &= abs(self.model.now - self.started_at[queue]) >= BORROW_PAUSE_MS
+        is_passed_over &= abs(self.model.now - self.started_at[queue]) >= BORROW_GAP_MS
         return (
             min(count, max(demands))
             if demands and is_passed_over and not worker.is_standby

@@ -207,9 +207,9 @@ local function count_busy(turns)
     local had_slot = previous and previous.is_borrowed and previous.queue == queue
     counts[position] = count
     if count and (count > lowest or had_slot) and not (standby and standby.queues[queue]) then
-      local free_slot, pause_ms = { tag = reservations.build_tag(worker_id, slot) }, constants.BORROW_PAUSE_MS
+      local free_slot, gap_ms = { tag = reservations.build_tag(worker_id, slot) }, constants.BORROW_GAP_MS
       counts[position] =
-        require('least_busy').discount(count, queue, priorities[position], free_slot, had_slot and 0 or pause_ms)
+        require('least_busy').discount(count, queue, priorities[position], free_slot, had_slot and 0 or gap_ms)
       is_discounted[position] = counts[position] < count
     end
     lowest = math.min(lowest, counts[position] or lowest)

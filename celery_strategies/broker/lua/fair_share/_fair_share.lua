@@ -364,7 +364,7 @@ end
 local function get_first_finish_time(state, count)
   local tie_breaker = math.min(call('ZCARD', keys.subqueues(state.queue, state.priority)), TIE_RANGE - 1)
   local latest, last_turn = state.virtual_time - TIE_RANGE, state.share_by_time and get_usage(state).last_turn or 0
-  -- Until a job has ended, the credit is one stride. That is a guess, and must not put a tenant behind served ones.
+  -- Until a job has ended, there is no mean. A credit of one stride keeps a new tenant ahead of those already served.
   local is_cold = state.share_by_time and not get_usage(state).queue_mean
   local earliest = math.max(0, latest - (is_cold and compute_stride(state) or get_span(state, constants.CREDIT_JOBS)))
   local start = math.max(earliest, math.min(latest, last_turn))

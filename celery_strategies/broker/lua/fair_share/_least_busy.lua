@@ -8,8 +8,8 @@
 -- The next job should take as long as its tenant's mean, or the queue's recent run time if that is longer. So a fan-out
 -- of long jobs is recognized even if its tenants have only run short ones before.
 --
--- A job that starts because of the demand *borrows* its slot. Jobs without a tenant are strangers to each other. Only
--- those count that have borrowed a slot since a job of the queue last ended.
+-- A job that starts because of the demand *borrows* its slot. For jobs without a tenant, the demand has the slots that
+-- they have borrowed since a job of the queue last ended, in place of all their running jobs.
 local call = require('commands').call
 local clock = require('clock')
 local fair_share = require('fair_share')
@@ -23,18 +23,21 @@ local least_busy = {}
 local function count_own(turn, tag)
   local limit_id, worker_id = ids.tenant_limit(turn.queue, turn.tenant), require('reservations').parse_tag(tag)
   local is_elsewhere = turn.count > 0 and require('running').count_tenant(limit_id, turn.tenant, worker_id) == 0
-  return is_elsewhere and tonumber(call('HGET', keys.worker(worker_id), 'slots') or 0) > 1 and 0 or turn.count
+  if is_elsewhere and tonumber(call('HGET', keys.worker(worker_id), 'slots') or 0) > 1 then
+    return 0
+  end
+  return turn.count
 end
 
 -- Return the `count` of a queue's running jobs, or its demand if that is lower and the queue has started nothing for
--- `min_pause_ms`. `priorities` is a string of digits, and `reservation` is as for dequeue.peek().
-function least_busy.discount(count, queue, priorities, reservation, min_pause_ms)
+-- `min_gap_ms`. `priorities` is a string of digits, and `reservation` is as for dequeue.peek().
+function least_busy.discount(count, queue, priorities, reservation, min_gap_ms)
   local key = keys.run_times(queue)
   local recent, started_at, borrowed =
     unpack(call('HMGET', key, constants.RECENT_FIELD, constants.STARTED_AT_FIELD, constants.BORROWED_FIELD))
-  local pause_ms = math.max(1, math.abs(clock.now_ms - (started_at or 0)))
+  local gap_ms = math.max(1, math.abs(clock.now_ms - (started_at or 0)))
   recent = recent or constants.DEFAULT_RUN_TIME_MS
-  if pause_ms < min_pause_ms or recent / pause_ms >= count then
+  if gap_ms < min_gap_ms or recent / gap_ms >= count then
     return count
   end
   for priority in priorities:gmatch('%d') do
@@ -42,7 +45,7 @@ function least_busy.discount(count, queue, priorities, reservation, min_pause_ms
     if turn then
       local tenant = turn == true and ids.NO_TENANT or turn.tenant
       local own = tenant == ids.NO_TENANT and (borrowed or 0) or count_own(turn, reservation.tag)
-      return math.min(count, own + math.floor(math.max(recent, call('HGET', key, tenant) or 0) / pause_ms))
+      return math.min(count, own + math.floor(math.max(recent, call('HGET', key, tenant) or 0) / gap_ms))
     end
   end
   return count

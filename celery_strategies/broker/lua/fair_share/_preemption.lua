@@ -106,7 +106,7 @@ local function find_urgent_queues(reservation, selection, standby)
     outranks = outranks and queue ~= reservation.queue
     local count = own_count and queue ~= reservation.queue and running.count_queue(queue)
     if count and count >= own_count then
-      count = require('least_busy').discount(count, queue, each.priorities, reservation, constants.YIELD_PAUSE_MS)
+      count = require('least_busy').discount(count, queue, each.priorities, reservation, constants.YIELD_GAP_MS)
     end
     local goes_first = outranks or count and count < own_count
     for priority in (standby[queue] and '' or each.priorities):gmatch('%d') do
