@@ -160,6 +160,11 @@ class RedisConnection:
             finally:
                 self._lock.release()
 
+    def ping_if_idle(self, seconds: float) -> None:
+        """Send PING if the connection is open, and no call has begun for some time."""
+        if self._raw is not None and time.monotonic() > self._used_at + seconds:
+            self.execute("PING")
+
     def _round_trip(self, commands: Sequence[Command]) -> list[Reply]:
         """Send commands, read all pending replies, and return the replies to these commands."""
         raw = self._send(commands)

@@ -62,6 +62,7 @@ TEMPLATES = {
     "by_tenant": "{<queue>}:by_tenant",
     "consumers": "{<queue>}:consumers",
     "marker": "{<queue>}:marker",
+    "last_marker": "{<queue>}:last_marker",
     "yield_claim": "{<queue>}:yield_claim",
     "yield_candidate": "{<queue>}:yield_candidate",
     "classifier": "{<queue>}:classifier",
@@ -253,6 +254,10 @@ class Keys:
     def marker(self, queue: str) -> str:
         """Return the key of the sorted set on which idle workers block."""
         return self._build("marker", queue)
+
+    def last_marker(self, queue: str) -> str:
+        """Return the key with the number of a queue's latest marker."""
+        return self._build("last_marker", queue)
 
     def _build(self, name: str, *parameters: str | int) -> str:
         """Return the key for a template and its parameters."""

@@ -40,9 +40,12 @@ class MarkerConnection:
     ) -> None:
         self._keys, self._timeout = keys, timeout
         self._markers = {keys.marker(queue.name).encode(): queue for queue in queues}
+        self._counters = {keys.last_marker(queue.name).encode(): queue for queue in queues}
         self._lists = {key.encode(): queue for queue in queues for key in keys.kombu_lists([queue])}
         #: The queues whose next message is this worker's to fetch.
         self.watched: set[QueueSpec] = set()
+        #: The number of the marker that this connection has last popped.
+        self._number = 0
         #: The function for each reply that is still to come, and when the last one is overdue.
         self._callbacks: deque[Callable[[Reply], object]] = deque()
         self._deadline = 0.0
@@ -65,13 +68,13 @@ class MarkerConnection:
         return upstream.get_fileno(self._raw)
 
     def start_waiting(self, watch: QueueSpec | None = None) -> None:
-        """Join the line for the next marker. In the same round trip, begin to watch a queue."""
+        """Join the line for the next marker. In the same round trip, begin to watch the queue of the last one."""
         commands: list[Command] = []
         if watch:
             # Reading a key makes Redis report its next change.
-            commands.append(("EXISTS", self._keys.marker(watch.name)))
+            commands.append(("GET", self._keys.last_marker(watch.name)))
             commands.append(("EXISTS", *self._keys.kombu_lists([watch])))
-            self._callbacks += (lambda _: self.watched.add(watch), partial(self._on_lists, watch))
+            self._callbacks += (partial(self._on_counter, watch), partial(self._on_lists, watch))
         commands.append(("BZPOPMIN", *self._markers, BLOCK_SECONDS))
         self._callbacks.append(self._on_marker)
         self._deadline = time.monotonic() + BLOCK_SECONDS + self._timeout
@@ -102,8 +105,7 @@ class MarkerConnection:
 
     def _enable_tracking(self) -> bool:
         upstream.set_invalidation_handler(self._raw, self._on_invalidation)
-        # Without NOLOOP, Redis 6.2 reports this connection's own pop in the middle of its reply.
-        self._raw.send_command("CLIENT", "TRACKING", "ON", "NOLOOP")
+        self._raw.send_command("CLIENT", "TRACKING", "ON")
         try:
             self._raw.read_response()
         except ResponseError:
@@ -112,9 +114,13 @@ class MarkerConnection:
 
     def _on_marker(self, reply: Reply) -> None:
         if reply:  # Otherwise the time has run out.
-            key, member, _ = reply
-            self.watched.discard(self._markers[key])
+            key, member, score = reply
+            self._number = int(float(score))
             self._received.append((self._markers[key], Marker(member.decode())))
+
+    def _on_counter(self, queue: QueueSpec, last_number: bytes | None) -> None:
+        if last_number in (None, b"%d" % self._number):  # Otherwise a later marker is on its way.
+            self.watched.add(queue)
 
     def _on_lists(self, queue: QueueSpec, has_messages: bool) -> None:
         if has_messages and queue in self.watched:
@@ -125,7 +131,7 @@ class MarkerConnection:
         """Handle a change of keys that this connection has read. After a flush, Redis names no keys."""
         self._push_count += 1
         for key in push[1] or self._lists:
-            if key in self._markers:  # The worker that pops the new marker takes over.
-                self.watched.discard(self._markers[key])
+            if key in self._counters:  # The worker that pops the new marker takes over.
+                self.watched.discard(self._counters[key])
             else:
                 self._on_lists(self._lists[key], has_messages=True)

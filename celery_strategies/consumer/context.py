@@ -28,7 +28,7 @@ from celery_strategies.sidecar.heartbeat import send_heartbeat
 from celery_strategies.sidecar.process import SidecarProcess
 from celery_strategies.sidecar.reporter import UsageReporter
 from celery_strategies.strategies import get_strategy_name
-from celery_strategies.system import create_anonymous_file, start_native_thread
+from celery_strategies.system import create_anonymous_file, start_native_thread, wait_readable
 
 logger = logging.getLogger(__name__)
 
@@ -149,6 +149,7 @@ class WorkerContext(SlotContext):
             if not self._has_credential_provider:
                 self.store.connection.close_if_idle(IDLE_TIMEOUT)
             return
+        self.dormancy.note_activity()
         if self.table.has_idle_slot():
             self.slot_wakeup.notify()
         if time.monotonic() >= self._next_heartbeat:
@@ -182,6 +183,7 @@ class WorkerContext(SlotContext):
 
     def wake_all(self) -> None:
         """Wake every idle slot and the sidecar."""
+        self.dormancy.note_activity()
         self.slot_wakeup.notify(self.table.count_slots())
         self.sidecar_wakeup.notify()
 
@@ -190,17 +192,23 @@ class WorkerContext(SlotContext):
     ) -> None:
         """Call *function* every ``BACKGROUND_INTERVAL`` in a daemon thread, until the worker has stopped.
 
-        Under gevent and eventlet, the thread is a greenlet. *native* avoids that under gevent.
+        While the worker is dormant, the calls are as rare as its heartbeats. Under gevent and eventlet, the thread is a
+        greenlet. *native* avoids that under gevent.
         """
 
         def run_until_stopped() -> None:
             """Call the function periodically, logging its errors, until the worker has stopped."""
+            # Eventlet lets only one greenlet wait for a descriptor.
+            dormancy_ended = os.dup(self.dormancy.ended.reader)
             while not self.table.worker.stopped:
                 try:
                     function()
                 except Exception:  # The children that this thread has forked would die with it.
                     logger.exception("Unexpected error in the %s thread", name)
-                time.sleep(BACKGROUND_INTERVAL)
+                timeout = self.info.dormant_interval
+                if not self.table.worker.is_dormant or wait_readable([dormancy_ended], timeout):
+                    time.sleep(BACKGROUND_INTERVAL)
+            os.close(dormancy_ended)
 
         # Children that the thread forks inherit the context variables of the main thread.
         target = partial(copy_context().run, run_until_stopped)
@@ -238,4 +246,5 @@ class WorkerContext(SlotContext):
     def _mark_stopped(self) -> None:
         """Set the flag on which the sidecar exits, and wake the sidecar."""
         self.table.worker.stopped = True
+        self.dormancy.end()
         self.sidecar_wakeup.notify()

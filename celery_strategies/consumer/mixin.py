@@ -172,14 +172,15 @@ class StrategyConsumerMixin(ConsumerMixin):
             **options: Passed to `on_consume_ready()`.
 
         Yields:
-            After each fetch.
+            After each job, and after each wait for one.
         """
         assert hasattr(self, "_slot"), "call run(), not consume()"
         with self.consumer_context(**options):
+            must_fetch = True
             while not self.should_stop:
                 self.on_iteration()
-                if not self.consume_one() and not self.should_stop:
-                    self._slot.wait_for_work(safety_interval)
+                if not (must_fetch and self.consume_one()) and not self.should_stop:
+                    must_fetch = self._slot.wait_for_work(safety_interval)
                 yield
 
     def consume_one(self) -> bool:

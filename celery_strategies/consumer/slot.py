@@ -6,6 +6,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
@@ -22,6 +23,10 @@ T = TypeVar("T")
 RETRY_DELAY = 0.1
 #: Seconds for which a stopping worker retries its last acks. After that, other workers recover the jobs.
 FINAL_ACK_TIMEOUT = 5
+#: Seconds after the end of a job from which an idle slot checks that Redis still knows of it.
+RECHECK_DELAY = 5
+#: Seconds after which an idle slot pings Redis. Servers, proxies and firewalls drop connections that stay silent.
+KEEPALIVE_INTERVAL = 60
 
 
 class Slot:
@@ -53,6 +58,8 @@ class Slot:
         self.last_ack: DeliveryTag | None = None
         #: The queue for which the last job has yielded. The next fetch tries it first, unless ranks decide.
         self.waiting_queue: str | None = None
+        #: When the last fetch began, and the last one that ended a job. In ``time.monotonic()`` seconds.
+        self._fetched_at = self._job_ended_at = -math.inf
 
     @property
     def should_stop(self) -> bool:
@@ -73,6 +80,7 @@ class Slot:
         wakeup_number = worker.wakeup_number
         is_woken = wakeup_number != worker.answered_wakeup
         state.call_number += 1
+        self._fetched_at = time.monotonic()
         store = self.stores.idle.get()
         try:
             reservation = store.fetch(
@@ -95,6 +103,11 @@ class Slot:
             self.last_ack, self.pending_ack = self.pending_ack, None
         if is_woken and wakeup_number == worker.wakeup_number:
             worker.answered_wakeup = wakeup_number
+        had_job = self.table.phases[self.index] >= Phase.FETCHED
+        if had_job:
+            self._job_ended_at = self._fetched_at
+        if had_job or reservation:
+            context.dormancy.note_activity()
         if reservation is None:
             self.set_phase(Phase.IDLE)
         else:
@@ -141,6 +154,7 @@ class Slot:
 
     def on_redis_error(self, error: Exception) -> None:
         """Tell the sidecar about a failed call, and log the reason, at most once a minute for each worker."""
+        self.context.dormancy.note_activity()
         if not self.table.worker.has_failed_call:
             self.table.worker.has_failed_call = True
             self.context.sidecar_wakeup.notify()
@@ -152,10 +166,20 @@ class Slot:
             self.table.worker.needs_promotion = True
             self.context.sidecar_wakeup.notify()
 
-    def wait_for_work(self, timeout: float) -> None:
-        """Sleep until a job may be available, for up to *timeout* seconds.
+    def wait_for_work(self, timeout: float) -> bool:
+        """Sleep until a job may be available, for up to *timeout* seconds. Return whether the slot must fetch."""
+        return self.context.slot_wakeup.wait(timeout) or self.check_while_idle()
 
-        Each slot must also fetch after the timeout. That keeps its connection open, and ends a reservation whose ack
-        Redis has lost in a failover.
+    def check_while_idle(self) -> bool:
+        """Return whether a slot that nothing has woken must fetch. Otherwise keep its connection open.
+
+        A failover can lose the end of a job, and only the slot's own fetch repeats that. So the slot fetches after the
+        sidecar has lost its connection. It also does so once after each job, because a proxy may hide the failover.
         """
-        self.context.slot_wakeup.wait(timeout)
+        has_failed_over = self._fetched_at <= self.table.worker.disconnected_at
+        needs_recheck = self._fetched_at < self._job_ended_at + RECHECK_DELAY <= time.monotonic()
+        if has_failed_over or needs_recheck or self.should_stop:
+            return True
+        with suppress(*REDIS_ERRORS), self.stores.acquire() as store:
+            store.connection.ping_if_idle(KEEPALIVE_INTERVAL)
+        return False

@@ -83,7 +83,7 @@ from celery_strategies.settings import Settings
 
 logger = get_logger(__name__)
 
-#: Seconds after which an idle slot fetches without being woken, in case a wakeup was lost.
+#: Seconds between two calls of ``Slot.check_while_idle``.
 MAX_IDLE_WAIT = 10
 #: Seconds after which a job for stock workers returns to its queue, and between two such returns of one process.
 STOCK_OFFER_DELAY, STOCK_OFFER_INTERVAL = 1, 0.01

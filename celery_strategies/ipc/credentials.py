@@ -30,12 +30,13 @@ class CredentialRelay:
         self.fd = fd
         self._last_error: str | None = None
 
-    def request(self) -> Credentials:
+    def request(self, wake_main_process: Callable[[], None]) -> Credentials:
         """Return the current credentials, or the previous ones if no answer comes in time. For the sidecar.
 
         Blocks for up to ``REQUEST_TIMEOUT``. Before the first answer, the previous credentials are empty.
         """
         self._worker.needs_credentials = True
+        wake_main_process()
         deadline = time.monotonic() + REQUEST_TIMEOUT
         while self._worker.needs_credentials and time.monotonic() < deadline:
             time.sleep(0.01)

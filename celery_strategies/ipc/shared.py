@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from celery_strategies.broker.connection import ConnectFailed, ResponseError
 from celery_strategies.broker.models import WorkerInfo
 from celery_strategies.ipc.control_log import ControlLog
+from celery_strategies.ipc.dormancy import Dormancy
 from celery_strategies.ipc.runs import RunLog, create_run_files
 from celery_strategies.ipc.table import SlotTable
 from celery_strategies.ipc.wakeup import WakeupPipe
@@ -37,12 +38,13 @@ class WorkerConfig:
     run_fds: tuple[int, int] = field(default_factory=create_run_files)
     slot_wakeup_fds: tuple[int, int] = field(default_factory=os.pipe)
     sidecar_wakeup_fds: tuple[int, int] = field(default_factory=os.pipe)
+    dormancy_fds: tuple[int, int] = field(default_factory=os.pipe)
 
     @property
     def inherited_fds(self) -> tuple[int, ...]:
         """The file descriptors that a new process must inherit, with the same numbers."""
         files = self.table_fd, self.control_log_fd, *self.run_fds
-        return *files, *self.slot_wakeup_fds, *self.sidecar_wakeup_fds
+        return *files, *self.slot_wakeup_fds, *self.sidecar_wakeup_fds, *self.dormancy_fds
 
 
 class SharedState:
@@ -58,6 +60,7 @@ class SharedState:
         self.runs = RunLog(self.table, config.run_fds)
         self.slot_wakeup = WakeupPipe(config.slot_wakeup_fds)
         self.sidecar_wakeup = WakeupPipe(config.sidecar_wakeup_fds)
+        self.dormancy = Dormancy(self.table, config.dormancy_fds, self.sidecar_wakeup)
 
     def log_redis_error(self, error: Exception) -> None:
         """Log a refused call or a failed attempt to connect, unless any process of the worker has recently done so.

@@ -84,6 +84,11 @@ class WorkerState(SharedStruct):
     demoted_at: float
     #: When the next heartbeat is due.
     next_heartbeat_at: float
+    #: When a call of the sidecar has last failed.
+    disconnected_at: float
+    #: See ``dormancy.py``.
+    is_dormant: bool
+    active_at: float
     #: Whether the current sidecar process has finished loading.
     sidecar_started: bool
     #: Whether the sidecar is in line for a marker. If not, a slot that becomes idle notifies it.

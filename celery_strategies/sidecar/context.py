@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from kombu import Connection
 
@@ -42,7 +43,8 @@ class SidecarContext(SharedState):
         self.reports = reports
         get_credentials = None
         if config.credentials_fd is not None:
-            get_credentials = CredentialRelay(self.table.worker, config.credentials_fd).request
+            relay = CredentialRelay(self.table.worker, config.credentials_fd)
+            get_credentials = partial(relay.request, self.dormancy.note_activity)
         self.broker = Broker(config.servers, self.table.worker, get_credentials)
         #: Short enough to renew the lease over a new connection after one has gone silent.
         self.socket_timeout = self.info.stale_after / 3

@@ -25,6 +25,7 @@ def send_heartbeat(
     queues: Mapping[str, QueueOptions],
     *,
     renew_locks: bool = False,
+    is_idle: bool = False,
 ) -> HeartbeatReply:
     """Send a worker's current state to Redis. Log if the worker has lost its lease, or Redis its data.
 
@@ -47,6 +48,7 @@ def send_heartbeat(
         options=queues.values(),
         task_names=config.task_names,
         renew_locks=renew_locks,
+        is_idle=is_idle,
     )
     table.worker.lease_id, table.worker.epoch = reply.lease_id, reply.epoch
     has_lost_lease = previous_lease not in (0, reply.lease_id)
@@ -75,6 +77,8 @@ class Heartbeat:
         #: Whether a slot was able to fetch at the last heartbeat.
         self.can_fetch = False
         self._sent_at = 0.0
+        #: Whether the last heartbeat has planned the next one for a dormant worker.
+        self._is_dormant = False
         self._is_first = True
         self._reported_stopping = False
         self._reported_locks: LockState | None = None
@@ -82,10 +86,14 @@ class Heartbeat:
         self._problems_logged_at: dict[str, float] = {}
 
     def is_due(self, now: float) -> bool:
-        """Return whether the interval has passed, or a shutdown has begun since the last heartbeat."""
-        return (
-            now >= self.next_run or self._context.table.worker.stopping != self._reported_stopping
-        )
+        """Return whether the interval has passed, or a shutdown has begun since the last heartbeat.
+
+        Shortens the interval when a dormancy has ended, so that a new job has a whole lease.
+        """
+        worker, interval = self._context.table.worker, self._context.info.heartbeat_interval
+        if self._is_dormant and not worker.is_dormant:
+            self.next_run = min(self.next_run, self._sent_at + interval)
+        return now >= self.next_run or worker.stopping != self._reported_stopping
 
     def on_connect(self) -> None:
         """Make a heartbeat due at once."""
@@ -99,8 +107,8 @@ class Heartbeat:
     def send(self, now: float) -> HeartbeatReply | None:
         """Send a heartbeat and return the reply, or None while the main process is suspended.
 
-        Plans the next heartbeat in either case. Renews the locks only if a slot can fetch. On the reply, reports a
-        changed lock state and logs problems.
+        Plans the next heartbeat in either case. Renews the locks only if a slot can fetch. On the reply, begins
+        or ends the dormancy, reports a changed lock state, and logs problems.
         """
         context, table = self._context, self._context.table
         self._sent_at, self.next_run = now, now + MIN_HEARTBEAT_INTERVAL
@@ -116,7 +124,13 @@ class Heartbeat:
             table,
             context.control_log.options,
             renew_locks=self.can_fetch,
+            is_idle=self.can_fetch and context.dormancy.may_begin(),
         )
+        self._is_dormant = reply.is_dormant
+        if reply.is_dormant:
+            context.dormancy.begin()
+        else:
+            context.dormancy.end()
         table.worker.heartbeat_at = now
         if is_ready:  # Until then, a readiness probe is waiting for the next heartbeat.
             # Workers that start or reconnect together must not stay in step.

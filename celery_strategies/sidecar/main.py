@@ -36,6 +36,10 @@ logger = logging.getLogger(__name__)
 RECONNECT_DELAY, MAINTENANCE_INTERVAL, STARVATION_LOG_INTERVAL = 0.2, 10, 600
 #: A worker with many queues maintains them less often, but each within 30 s.
 SECONDS_PER_QUEUE, MAX_INTERVAL_FOR_QUEUES = 0.1, 28
+#: Seconds between two maintenances of a worker that has been dormant since the last one.
+DORMANT_MAINTENANCE_INTERVAL = 300
+#: The longest time between two promotions while a job is scheduled, in seconds. The machine's clock may be set forward.
+MAX_PROMOTION_DELAY = 60
 #: Queues for each call of ``maintain_queues``.
 MAINTENANCE_BATCH_SIZE = 25
 
@@ -75,8 +79,8 @@ class Sidecar:
         """When the next duty is due."""
         if self.has_unfinished_work or self._worker.needs_promotion:
             return 0.0
-        promote_at = self._worker.promote_at
-        return min(self.heartbeat.next_run, self._poll_at, promote_at, self.waker.next_run)
+        poll_at = math.inf if self._worker.is_dormant else self._poll_at
+        return min(self.heartbeat.next_run, poll_at, self._worker.promote_at, self.waker.next_run)
 
     def run(self) -> None:
         """Run until the worker stops, reconnecting as needed. If the main process died, recover its jobs."""
@@ -101,6 +105,7 @@ class Sidecar:
 
     def _start_over(self) -> None:
         """Wake a slot, and make a heartbeat due at once."""
+        self.context.dormancy.note_activity()
         self.heartbeat.on_connect()
         # If Redis keeps refusing one of the duties, the sidecar connects again and again, but waits for no marker.
         if self.context.table.has_idle_slot():
@@ -138,7 +143,10 @@ class Sidecar:
                 "repair", self.recoverer.run_periodic_repairs(now, reply.interval)
             )
         for_queues = min(len(self.context.queue_names) * SECONDS_PER_QUEUE, MAX_INTERVAL_FOR_QUEUES)
-        if now >= self._maintained_at + max(MAINTENANCE_INTERVAL, for_queues):
+        interval = max(MAINTENANCE_INTERVAL, for_queues)
+        if reply.is_dormant and self._worker.active_at < self._maintained_at:
+            interval = DORMANT_MAINTENANCE_INTERVAL
+        if now >= self._maintained_at + interval:
             self._operations.setdefault("maintain", self._maintain())
 
     def _promote(self, now: float) -> None:
@@ -148,7 +156,7 @@ class Sidecar:
         context = self.context
         delay_ms = context.store.promote_scheduled(context.queue_names, context.worker_id)
         if delay_ms is not None:
-            self._worker.promote_at = now + delay_ms / 1000
+            self._worker.promote_at = now + min(delay_ms / 1000, MAX_PROMOTION_DELAY)
 
     def _classify(self) -> None:
         """Sort one batch of each backlog by tenant. A fetch classifies only a few messages, and busy slots none."""
@@ -203,7 +211,11 @@ class Sidecar:
         previous, self._fetch_count = self._fetch_count, context.table.count_fetches()
         if only_after_fetch and self._fetch_count == previous:
             return
-        work = context.store.find_pending_work(context.control_log.queues, context.tenant_queues)
+        queues, has_plan = context.control_log.queues, self._worker.promote_at < math.inf
+        # Whoever schedules an earlier job plans its promotion. If that worker dies, no other stays dormant.
+        if self._worker.is_dormant and not context.store.has_work(queues, with_timers=not has_plan):
+            return
+        work = context.store.find_pending_work(queues, context.tenant_queues)
         if work.has_unreported_failures:
             self._worker.has_unreported_failures = True
         # A marker may be lost, and none is set when a lock expires.
@@ -238,6 +250,8 @@ class Sidecar:
         """Log a failed call, disconnect, and wait before the next attempt."""
         context = self.context
         context.log_redis_error(error)
+        context.dormancy.note_activity()
+        self._worker.disconnected_at = time.monotonic()
         if is_read_only(error):
             self._worker.demoted_at = time.monotonic()
         self.waker.disconnect()

@@ -4,6 +4,9 @@ A worker with an idle slot blocks on the *markers* of its queues, and Redis give
 waited longest. If the queue has a job, that worker wakes a slot. Otherwise it *watches* the queue until a message
 arrives, so producers need not set a marker. The slot's fetch then sets the marker again, for the next worker in line.
 
+Markers are numbered, and only the worker with a queue's latest marker watches it. Otherwise two watchers would both
+wake a slot for each job, and each would appoint a successor.
+
 A marker is only a hint. If one is lost, the sidecar's poll finds the next job, and its fetch sets a new marker.
 """
 
@@ -62,6 +65,7 @@ class Waker:
         except ConnectionLost:
             self.disconnect()
             self._connect_at = now + RECONNECT_DELAY
+            self._context.dormancy.note_activity()  # Redis may have restarted, or failed over.
         self._poll(now)
 
     def disconnect(self) -> None:

@@ -13,7 +13,6 @@ from celery.utils.log import get_logger
 from celery.worker.consumer import Consumer, Control, Tasks
 from celery.worker.pidbox import gPidbox
 from kombu import Connection
-from kombu.asynchronous.timer import Entry
 from kombu.pools import ProducerPool
 
 from celery_strategies.broker.connect import close_idle_connections
@@ -28,6 +27,7 @@ from celery_strategies.worker.control import (
     get_task_limits,
     warn_about_hidden_commands,
 )
+from celery_strategies.worker.pools.base import DORMANT_TIMER_INTERVAL
 from celery_strategies.worker.queue_declarer import QueueDeclarer
 from celery_strategies.worker.reconnect import (
     add_timeouts,
@@ -57,7 +57,8 @@ class SlotsStep(bootsteps.StartStopStep):
     """Route queues, remote control and timers to the pool. Celery restarts this step after each reconnect."""
 
     requires = (Tasks, Control)
-    timers: tuple[Entry, ...] = ()
+    #: How often the step has started. Each start replaces the timers of the last.
+    _starts = 0
     handlers: ControlHandlers | None = None
     restorer: StateRestorer
     #: Celery's step for remote control, unless that is turned off.
@@ -146,9 +147,27 @@ class SlotsStep(bootsteps.StartStopStep):
         if autoscaler is not None and consumer.hub is not None:
             periodic.append((AUTOSCALE_INTERVAL, autoscaler.maybe_scale))
         # Some versions of Celery clear their timers at a reconnect, and others do not.
-        for timer in self.timers:
-            timer.cancel()
-        self.timers = tuple(consumer.timer.call_repeatedly(*entry) for entry in periodic)
+        self._starts += 1
+        for interval, function in periodic:
+            self._repeat(consumer, interval, function)
+
+    def _repeat(self, consumer: Consumer, interval: float, function: Callable[[], object]) -> None:
+        """Call *function* every *interval* seconds until the next start, and less often while the worker is dormant."""
+        start, worker = self._starts, consumer.pool.table.worker
+
+        def plan() -> None:
+            period = max(interval, DORMANT_TIMER_INTERVAL) if worker.is_dormant else interval
+            # At a multiple of the period, so that the process wakes once for all timers.
+            consumer.timer.call_after(period - time.monotonic() % period, run)
+
+        def run() -> None:
+            if start == self._starts:
+                try:
+                    function()
+                finally:
+                    plan()
+
+        plan()
 
     def _release_slots(self, consumer: Consumer) -> None:
         """Let the slots start jobs, once they have what the receivers of ``worker_ready`` have changed."""

@@ -11,6 +11,9 @@ from typing import NamedTuple
 from celery_strategies.broker.models.queues import parse_known_fields
 from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL
 
+#: In seconds. A job whose marker was lost waits for a heartbeat, so a long lease does not raise this.
+MAX_DORMANT_INTERVAL = 2.5
+
 
 @dataclass(frozen=True)
 class WorkerInfo:
@@ -48,6 +51,11 @@ class WorkerInfo:
     keep_succeeded: int = 0
     private_tasks: tuple[str, ...] = ()
 
+    @property
+    def dormant_interval(self) -> float:
+        """Seconds between two heartbeats while the worker is dormant."""
+        return max(self.heartbeat_interval, min(self.stale_after / 4, MAX_DORMANT_INTERVAL))
+
     def encode(self) -> str:
         """Return the description as JSON."""
         return json.dumps(vars(self))
@@ -84,6 +92,8 @@ class HeartbeatReply(NamedTuple):
     locked_by_others: list[str]
     #: Seconds until the next heartbeat. The shortest interval if a queue has a single active consumer.
     interval: float
+    #: Whether the worker may be dormant until then.
+    is_dormant: bool
     #: The most other consumers that any of the worker's queues has.
     competitors: int
     #: Whether the worker's reservations must be refreshed before that is next due.

@@ -126,6 +126,12 @@ class QueueOperations(BaseStore):
                 raise count
         return PendingWork(*map(bool, counts))
 
+    def has_work(self, queues: Sequence[QueueSpec], *, with_timers: bool) -> bool:
+        """Return with one command whether :meth:`find_pending_work` would find anything, or anything but timers."""
+        timers, *others = _build_work_checks(self.keys.names, tuple(queues), ())
+        checks = [timers, *others] if with_timers else others
+        return bool(self.connection.execute("EXISTS", *(key for _, *keys in checks for key in keys)))
+
     def set_markers(self, markers: Mapping[QueueSpec, Marker]) -> None:
         """Give the marker of each queue to the idle worker that has waited longest."""
         pairs = ((queue.name, marker.value) for queue, marker in markers.items())

@@ -39,6 +39,8 @@ MIN_CAPACITY = 256
 COLD_SHUTDOWN_TIMEOUT = 1
 #: Seconds for which Celery's event loop may fail to supervise before the watchdog thread takes over.
 WATCHDOG_DELAY = 0.3
+#: The shortest interval of that loop's timers while the worker is dormant, in seconds. Celery's own timer is no slower.
+DORMANT_TIMER_INTERVAL = 1
 
 #: True while a revoke command is handled. A cold shutdown calls ``terminate_job`` too, but requeues the job.
 is_revoking = ContextVar("is_revoking", default=False)
@@ -94,7 +96,7 @@ class SlotPool(BasePool, Generic[Handle]):
         signals.worker_shutting_down.connect(self.on_close)
         self._cleanup.callback(signals.worker_shutting_down.disconnect, self.on_close)
         self.start_missing_slots()
-        self._supervised_at = time.monotonic()
+        self._overdue_at = time.monotonic() + WATCHDOG_DELAY
         self.context.run_in_background(self._supervise_if_overdue, "Watchdog")
 
     def on_ready(self) -> None:
@@ -128,6 +130,7 @@ class SlotPool(BasePool, Generic[Handle]):
         worker.target_slots = self.limit
         unused = (index for index in range(self.table.capacity) if index not in self.slots)
         while len(self.slots) < self.limit and not worker.stopping:
+            self.context.dormancy.note_activity()
             index = next(unused)
             worker.peak_slots = max(worker.peak_slots, index + 1)
             self.table.slots[index].should_stop = False
@@ -156,12 +159,13 @@ class SlotPool(BasePool, Generic[Handle]):
                     self.table.phases[index] = Phase.UNUSED
             self.start_missing_slots()
         finally:
-            self._supervised_at = time.monotonic()
+            interval = DORMANT_TIMER_INTERVAL if self.table.worker.is_dormant else 0
+            self._overdue_at = time.monotonic() + interval + WATCHDOG_DELAY
             self._supervise_lock.release()
 
     def _supervise_if_overdue(self) -> None:
         """Supervise while Celery's event loop does not: it is reconnecting, shutting down, or running a solo job."""
-        if time.monotonic() > self._supervised_at + WATCHDOG_DELAY:
+        if time.monotonic() > self._overdue_at:
             self.supervise()
 
     def report_exit(self, index: int) -> None:
@@ -207,6 +211,8 @@ class SlotPool(BasePool, Generic[Handle]):
 
     def get_demand(self) -> int:
         """Return this worker's running jobs plus its queues' backlog, plus one if failures are unreported."""
+        if self.table.worker.is_dormant:
+            return 0  # Its idle slots have found no job that may start.
         backlog = sum(
             self.context.store.count_backlog(*each).queued for each in self.context.queues
         )

@@ -76,7 +76,7 @@ class SoloPool(SlotPool[TaskConsumer]):
         return self.consumer
 
     def register_with_event_loop(self, hub: Hub) -> None:
-        """Run the slot whenever it is woken, and at least once in ``MAX_IDLE_WAIT`` seconds like any other slot.
+        """Run the slot whenever it is woken, and check it once in ``MAX_IDLE_WAIT`` seconds like any other slot.
 
         Celery calls this after each reconnect, which resets the hub.
         """
@@ -86,7 +86,12 @@ class SoloPool(SlotPool[TaskConsumer]):
         # Some versions of Celery clear their timers at a reconnect, and others do not.
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        self._idle_timer = hub.call_repeatedly(MAX_IDLE_WAIT, self.context.slot_wakeup.notify)
+        self._idle_timer = hub.call_repeatedly(MAX_IDLE_WAIT, self._check_slot)
+
+    def _check_slot(self) -> None:
+        """Wake the slot if it must fetch although no job has arrived."""
+        if self.slot.check_while_idle():
+            self.context.slot_wakeup.notify()
 
     def run_jobs(self) -> None:
         """Run jobs until there are none, the event loop is due again, or a shutdown begins.

@@ -95,7 +95,7 @@ end
 -- Give a marker (Marker in `models`) to the idle worker of a queue that has waited longest, or else to the next one
 -- that becomes idle. sidecar/waker.py has the rules.
 function queues.set_marker(queue, marker)
-  call('ZADD', keys.marker(queue), '0', marker)
+  call('ZADD', keys.marker(queue), call('INCR', keys.last_marker(queue)), marker)
 end
 
 -- Make promote_scheduled.lua re-evaluate a limit's waiters in a queue at a time, in Unix milliseconds. The earliest

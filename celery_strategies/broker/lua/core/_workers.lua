@@ -47,7 +47,7 @@ local function leave_queue(worker_id, queue)
   call('ZREM', keys.declarations(queue), worker_id)
   require('slots').recount(queue)
   if call('EXISTS', keys.consumers(queue)) == 0 then
-    call('DEL', keys.marker(queue))
+    call('DEL', keys.marker(queue), keys.last_marker(queue))
     return
   end
   -- The worker may have been the one that watched the queue, or that had planned its next promotion.

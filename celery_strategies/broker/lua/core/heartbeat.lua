@@ -1,8 +1,9 @@
 -- Renew a worker's lease and its locks. The cost depends on neither its slots, nor its queues, nor the fleet: only each
 -- queue with a single active consumer adds to it. The work for each queue is in _registration.lua, which runs if the
 -- worker or something that concerns it has changed, and otherwise rarely.
--- ARGV: prefix, worker id, digest of the description, renew locks (0 or 1), then optionally the description: info
---   (JSON; WorkerInfo in `models`), task names (optional JSON array), and optionally the options (JSON) of each queue
+-- ARGV: prefix, worker id, digest of the description, renew locks (0 or 1), the interval with which the worker asks to
+--   be dormant (optional; ms), then optionally the description: info (JSON; WorkerInfo in `models`), task names
+--   (optional JSON array), and optionally the options (JSON) of each queue
 -- Returns: a JSON object with the fields of HeartbeatReply in `models`. Or, if the call has done nothing and must be
 --   repeated with the description: 'describe', or 'describe tasks' if that must include the task names.
 -- Errors: LAYOUT if the data layout has an unknown version
@@ -15,13 +16,15 @@ local workers = require('workers')
 
 local call = commands.call
 
-local worker_id, digest, renew_locks, encoded_info, task_names = ARGV[2], ARGV[3], ARGV[4] == '1', ARGV[5], ARGV[6]
-local FIRST_OPTIONS_ARGUMENT = 7
+local worker_id, digest, renew_locks, dormant_interval_ms = ARGV[2], ARGV[3], ARGV[4] == '1', tonumber(ARGV[5])
+local encoded_info, task_names, FIRST_OPTIONS_ARGUMENT = ARGV[6], ARGV[7], 8
 local worker_key, now = keys.worker(worker_id), clock.now_ms
 
 -- For how long a problem is passed to the workers after it last occurred.
 local PROBLEM_WINDOW_MS = 10000
 local MAX_STALE_WORKERS = 100
+-- For how much longer the registration of a worker without jobs holds.
+local IDLE_REGISTRATION_MS = 300000
 
 local FIELDS =
   { 'registered', 'registration', 'heartbeat_at', 'interval_ms', 'grace_until', 'lease_id', 'refresh_at', 'joined_at' }
@@ -40,7 +43,9 @@ local missed_heartbeat = not workers.is_recent(last_heartbeat, last_interval_ms)
 
 -- Return whether the result of the worker's last registration still holds.
 local function is_registration_current()
-  if not registration or missed_heartbeat or silence_ms < 0 or now >= (tonumber(registration.expires_at) or 0) then
+  if not registration or missed_heartbeat or silence_ms < 0 then
+    return false
+  elseif now >= (tonumber(registration.expires_at) or 0) + (dormant_interval_ms and IDLE_REGISTRATION_MS or 0) then
     return false
   end
   for _, other in ipairs(registration.preferred) do
@@ -114,6 +119,19 @@ local function find_stale_workers(interval_ms)
   return stale
 end
 
+-- Return the time until the next heartbeat, and whether the worker may be dormant until then.
+local function choose_interval()
+  if #registration.single_active > 0 then
+    -- Locks expire after two seconds, and a standby for one of them must be ready as soon.
+    return constants.MIN_HEARTBEAT_INTERVAL_MS, false
+  end
+  -- Nobody is dormant while a lease is about to end. So a dead worker is recovered as soon as in a busy fleet.
+  if dormant_interval_ms and call('ZCOUNT', keys.workers, '-inf', now + 2 * dormant_interval_ms) == 0 then
+    return dormant_interval_ms, true
+  end
+  return registration.interval_ms, false
+end
+
 if not encoded_info and not is_registration_current() then
   return call('HEXISTS', worker_key, 'tasks') == 1 and 'describe' or 'describe tasks'
 end
@@ -140,20 +158,19 @@ if encoded_info then
     clock_stepped = (silence_ms or 0) < 0,
   })
 end
-local fleet_size = call('ZCARD', keys.workers)
--- Locks expire after two seconds, and a standby for one of them must be ready as soon.
-local interval_ms = #registration.single_active > 0 and constants.MIN_HEARTBEAT_INTERVAL_MS or registration.interval_ms
-local may_recover = renew_lease(interval_ms)
+local interval_ms, is_dormant = choose_interval()
+local may_recover = renew_lease(interval_ms) and not is_dormant
 local held, locked_by_others = refresh_locks()
 return cjson.encode({
   lease_id = lease_id,
   epoch = (epoch or call('GET', keys.epoch) or ''):match('^%d+$') or 0,
   interval_ms = interval_ms,
+  is_dormant = is_dormant,
   stale_workers = may_recover and find_stale_workers(interval_ms) or {},
   held = held,
   locked_by_others = locked_by_others,
   standby = registration.standby,
-  competitors = math.min(registration.competitors, fleet_size - 1),
+  competitors = registration.competitors,
   needs_refresh = needs_refresh,
   problems = call('ZRANGEBYSCORE', keys.problems, now - PROBLEM_WINDOW_MS, now),
   queues_to_unblock = queues_to_unblock,

@@ -88,7 +88,7 @@ local function delete_broadcast_queue()
   if failed_jobs.abandon_reports(queue, constants.UNREGISTER_BATCH_SIZE) then
     return false
   end
-  call('DEL', keys.marker(queue), keys.timers(queue))
+  call('DEL', keys.marker(queue), keys.last_marker(queue), keys.timers(queue))
   stats.delete(queue)
   if call('EXISTS', keys.failed(queue)) == 1 then
     queues.enable_subqueues(queue) -- Commands list the queues that have options.

@@ -24,7 +24,7 @@ local function delete_if_abandoned(queue)
   local worker_id = ids.parse_broadcast_queue(queue)
   -- The list has the copies that an operator has retried.
   if worker_id and call('EXISTS', keys.failed(queue), keys.worker(worker_id), keys.kombu_list(queue, 0)) == 0 then
-    call('DEL', keys.state(queue), keys.marker(queue))
+    call('DEL', keys.state(queue), keys.marker(queue), keys.last_marker(queue))
     call('HDEL', keys.queues, queue)
   end
 end

@@ -1,0 +1,55 @@
+"""The state in which a worker without jobs saves work, for Redis and for its own machine.
+
+A *dormant* worker sends fewer heartbeats, puts off its maintenance, and lets its background threads sleep. A new job
+starts as promptly as ever. Only the sidecar begins this state, when Redis agrees. Any process ends it.
+"""
+
+from __future__ import annotations
+
+import time
+
+from celery_strategies.ipc.table import SlotTable
+from celery_strategies.ipc.wakeup import WakeupPipe
+
+#: Seconds without activity after which a worker may become dormant.
+DORMANCY_DELAY = 2
+
+
+class Dormancy:
+    """One process's handle on that state.
+
+    Args:
+        table: The worker's slot table, which has the state.
+        fds: A pipe that is readable from the end of a dormancy until the next. Nobody but the sidecar reads it, so it
+            wakes any number of threads.
+        sidecar_wakeup: Wakes the sidecar.
+    """
+
+    def __init__(self, table: SlotTable, fds: tuple[int, int], sidecar_wakeup: WakeupPipe) -> None:
+        self._table, self._worker = table, table.worker
+        self.ended = WakeupPipe(fds)
+        self._sidecar_wakeup = sidecar_wakeup
+
+    def may_begin(self) -> bool:
+        """Return whether the worker has had no job and no other activity for ``DORMANCY_DELAY``."""
+        is_recent = time.monotonic() < self._worker.active_at + DORMANCY_DELAY
+        return not (is_recent or self._worker.stopping or self._table.count_busy())
+
+    def begin(self) -> None:
+        """Make the worker dormant, unless it has been active meanwhile."""
+        self.ended.drain(4096)
+        self._worker.is_dormant = True
+        if not self.may_begin():  # Only now, because a slot that has just fetched did not see the flag.
+            self.end()
+
+    def note_activity(self) -> None:
+        """End the dormancy, and put off the next one. For the start and end of a job, and for errors."""
+        self._worker.active_at = time.monotonic()
+        self.end()
+
+    def end(self) -> None:
+        """Wake the sidecar and the background threads if the worker is dormant."""
+        if self._worker.is_dormant:
+            self._worker.is_dormant = False
+            self.ended.notify()
+            self._sidecar_wakeup.notify()
