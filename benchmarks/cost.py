@@ -54,6 +54,8 @@ SCENARIOS = {
     ),
 }
 NAMES = tuple(SCENARIOS)
+#: How long a fleet is watched without jobs. The benchmark ``idle`` watches for longer.
+IDLE_SECONDS = 20
 #: The figures that docs/performance.md shows.
 PAGE_FIGURES = {
     "near-empty": ("redis_us", "worker_us", "p50_ms", "idle_commands"),
@@ -66,7 +68,7 @@ FIGURES = {
     "publish_us": ("of which while publishing, µs", 0),
     "script_us": ("time in scripts, µs a job", 0),
     "script_calls": ("script calls a job", 2),
-    "script_calls_above_idle": ("the same without the idle fleet's calls", 2),
+    "fetches": ("of which fetches", 2),
     "idle_commands": ("commands a second of an idle worker", 1),
     "worker_us": ("worker CPU, µs a job", 0),
     "producer_us": ("producer CPU, µs a job", 0),
@@ -108,12 +110,9 @@ def compare(scenario: Scenario, sources: Mapping[str, Path]) -> Samples:
             for name in reversed(fleets) if number % 2 else fleets:
                 samples[name].append(fleets[name].measure(seed=number))
         if scenario.rate:
-            for name, rates in measure_idle_rates(fleets).items():
+            for name, rates in measure_idle_rates(fleets, IDLE_SECONDS).items():
                 for row in samples[name]:
-                    # Like every counter, the seconds of a round are divided by its jobs.
-                    idle_calls = rates["script_calls"] * row["seconds"]
                     row["idle_commands"] = rates["commands"] / scenario.workers
-                    row["script_calls_above_idle"] = max(0, row["script_calls"] - idle_calls)
         for fleet in fleets.values():
             fleet.read_starts()  # A job may have run again after its round.
     return samples
@@ -137,7 +136,7 @@ def format_scenario(samples: Samples) -> str:
 
     def format_cell(system: str, figure: str) -> str:
         text = f"{summarize(samples, system, figure):,.{FIGURES[figure][1]}f}"
-        if "celery" not in samples or system == "celery" or figure.startswith("script"):
+        if "celery" not in samples or system == "celery" or figure.startswith(("script", "fetches")):
             return text
         return f"{text} ({summarize(samples, system, figure, 'celery'):.2f})"
 

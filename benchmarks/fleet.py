@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from benchmarks.workers import run_redis
-from tests.support.processes import ProcessTree, get_cpu_time
+from tests.support.processes import ProcessTree, count_wakeups, get_cpu_time
 from tests.support.proxy import Proxy
 from tests.support.waiting import wait_until
 
@@ -27,10 +27,8 @@ HERE = Path(__file__).resolve().parent
 SCRIPT_COMMANDS = ("eval", "evalsha", "fcall", "eval_ro", "evalsha_ro", "fcall_ro")
 #: How long a round goes on after the start of its last job, so that it includes the last acks.
 SETTLE_SECONDS = 0.1
-#: How long a fleet is watched without jobs. A worker's slowest regular calls come once in this time.
-IDLE_SECONDS = 10
-#: How long after its last job a worker may still report the usage, which is a cost of the jobs.
-REPORT_SECONDS = 1.5
+#: How long after its last job a worker may still make calls that are a cost of the jobs.
+AFTERMATH_SECONDS = 15
 TIMEOUT_SECONDS = 120
 
 Figures = dict[str, float]
@@ -171,11 +169,12 @@ class Fleet:
         """Run one round. A *seed* gives every system the same times of arrival."""
         count, rate = self.scenario.jobs, self.scenario.rate
         with self._show_output_on_failure():
-            before = self.read_counters()
+            fetches, before = self._count_fetches(), self.read_counters()
             figures = self._run_trickle(count, rate, seed) if rate else self._run_backlog(count)
             time.sleep(SETTLE_SECONDS)
             after = self.read_counters()
         figures |= {name: (after[name] - before[name]) / count for name in before}
+        figures["fetches"] = (self._count_fetches() - fetches) / count
         if not self.scenario.is_large:
             # The proportional set size, in which a shared page counts in part.
             size = sum(psutil.Process(pid).memory_full_info().pss for pid in self._pids)
@@ -201,7 +200,18 @@ class Fleet:
             "script_calls": sum(each["calls"] for each in scripts),
             "script_us": sum(each["usec"] for each in scripts),
             "worker_us": get_cpu_time(*self._pids) * 1e6,
+            "wakeups": count_wakeups(*self._pids),
         }
+
+    def _count_fetches(self) -> int:
+        """Return how often the slots of this package's workers have fetched."""
+        client: Any = self._server.client
+        return sum(
+            int(value)
+            for worker_id in client.zrange("strategies:workers", 0, -1)
+            for field, value in client.hgetall(f"strategies:worker:{worker_id}").items()
+            if field.endswith(":call_number")
+        )
 
     def _run_trickle(self, count: int, rate: float, seed: int) -> Figures:
         random = Random(seed)
@@ -272,11 +282,11 @@ class Fleet:
             raise
 
 
-def measure_idle_rates(fleets: Mapping[str, Fleet]) -> dict[str, Figures]:
+def measure_idle_rates(fleets: Mapping[str, Fleet], duration: float) -> dict[str, Figures]:
     """Return by how much the counters of each fleet grow in a second without jobs."""
-    time.sleep(REPORT_SECONDS)
+    time.sleep(AFTERMATH_SECONDS)
     before = {name: fleet.read_counters() for name, fleet in fleets.items()}
-    time.sleep(IDLE_SECONDS)
+    time.sleep(duration)
     rates = {}
     for name, fleet in fleets.items():
         old, new = before[name], fleet.read_counters()

@@ -70,3 +70,9 @@ def get_cpu_time(*pids: int) -> float:
     This is Linux's ``clock_getcpuclockid``. The times of psutil have steps of 10 ms, more than an idle worker uses.
     """
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
+
+
+def count_wakeups(*pids: int) -> int:
+    """Return how often all threads of some processes have gone to sleep. Needs Linux."""
+    threads = (each for pid in pids for each in psutil.Process(pid).threads())
+    return sum(psutil.Process(thread.id).num_ctx_switches().voluntary for thread in threads)

@@ -1,0 +1,54 @@
+"""Count what a worker without jobs costs, beside a stock worker.
+
+one-queue      a worker of 4 slots
+five-queues    a worker of 16 slots, with five queues
+
+Every slot has run a job. Commands include those inside scripts. Wakeups are the voluntary context switches of all
+threads of the worker's processes. These are counts, so the machine need not be quiet.
+The default of five minutes includes a worker's rarest maintenance.
+"""
+
+from __future__ import annotations
+
+import argparse
+from contextlib import ExitStack
+
+from benchmarks.cost import SYSTEMS
+from benchmarks.fleet import Fleet, Scenario, measure_idle_rates
+from benchmarks.tables import format_table, write_sections
+from benchmarks.workers import ROOT
+
+COMPARED = ("celery", "recommended")
+SCENARIOS = {
+    "one-queue": Scenario(1, 4, COMPARED, jobs=0),
+    "five-queues": Scenario(1, 16, COMPARED, jobs=0, queues=5),
+}
+NAMES = tuple(SCENARIOS)
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of this benchmark."""
+    parser.add_argument("--pool", choices=("prefork", "threads"), default="prefork")
+    parser.add_argument("--seconds", type=float, default=300)
+
+
+def run(args: argparse.Namespace) -> None:
+    """Watch all workers at the same time, and print their rates."""
+    with ExitStack() as stack:
+        fleets = {}
+        for name in args.names or NAMES:
+            scenario = SCENARIOS[name]._replace(pool=args.pool)
+            for system in COMPARED:
+                queues = "one queue" if scenario.queues == 1 else f"{scenario.queues} queues"
+                label = f"{SYSTEMS[system]}, {scenario.slots} slots, {queues}"
+                fleets[label] = Fleet(stack, system, scenario, ROOT)
+        for fleet in fleets.values():
+            fleet.warm_up()
+        rates = measure_idle_rates(fleets, args.seconds)
+    rows = [
+        (label, f"{each['commands']:.1f}", f"{each['wakeups']:.1f}") for label, each in rates.items()
+    ]
+    table = format_table(("", "commands a second", "wakeups a second"), rows)
+    print(table)
+    if args.write:
+        write_sections({"idle": table})
