@@ -136,7 +136,11 @@ def format_scenario(samples: Samples) -> str:
 
     def format_cell(system: str, figure: str) -> str:
         text = f"{summarize(samples, system, figure):,.{FIGURES[figure][1]}f}"
-        if "celery" not in samples or system == "celery" or figure.startswith(("script", "fetches")):
+        if (
+            "celery" not in samples
+            or system == "celery"
+            or figure.startswith(("script", "fetches"))
+        ):
             return text
         return f"{text} ({summarize(samples, system, figure, 'celery'):.2f})"
 

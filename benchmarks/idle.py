@@ -46,7 +46,8 @@ def run(args: argparse.Namespace) -> None:
             fleet.warm_up()
         rates = measure_idle_rates(fleets, args.seconds)
     rows = [
-        (label, f"{each['commands']:.1f}", f"{each['wakeups']:.1f}") for label, each in rates.items()
+        (label, f"{each['commands']:.1f}", f"{each['wakeups']:.1f}")
+        for label, each in rates.items()
     ]
     table = format_table(("", "commands a second", "wakeups a second"), rows)
     print(table)

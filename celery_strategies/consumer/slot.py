@@ -168,7 +168,9 @@ class Slot:
 
     def wait_for_work(self, timeout: float) -> bool:
         """Sleep until a job may be available, for up to *timeout* seconds. Return whether the slot must fetch."""
-        if timeout > 0:  # Wait until a multiple of it, so that a process wakes once for all of its slots.
+        if (
+            timeout > 0
+        ):  # Wait until a multiple of it, so that a process wakes once for all of its slots.
             timeout -= time.monotonic() % timeout
         return self.context.slot_wakeup.wait(timeout) or self.check_while_idle()
 

@@ -8,11 +8,18 @@ from __future__ import annotations
 
 import time
 
-from celery_strategies.ipc.table import SlotTable
+from celery_strategies.ipc.table import SlotTable, WorkerState
 from celery_strategies.ipc.wakeup import WakeupPipe
 
 #: Seconds without activity after which a worker may become dormant.
 DORMANCY_DELAY = 2
+#: The shortest interval of the main thread's timers while the worker is dormant, in seconds. Celery has one as well.
+MIN_TIMER_INTERVAL = 1
+
+
+def get_interval(worker: WorkerState, usual: float) -> float:
+    """Return the seconds until the next run of a timer in the main thread, which the end of a dormancy cannot wake."""
+    return max(usual, MIN_TIMER_INTERVAL) if worker.is_dormant else usual
 
 
 class Dormancy:
@@ -39,7 +46,9 @@ class Dormancy:
         """Make the worker dormant, unless it has been active meanwhile."""
         self.ended.drain(4096)
         self._worker.is_dormant = True
-        if not self.may_begin():  # Only now, because a slot that has just fetched did not see the flag.
+        if (
+            not self.may_begin()
+        ):  # Only now, because a slot that has just fetched did not see the flag.
             self.end()
 
     def note_activity(self) -> None:

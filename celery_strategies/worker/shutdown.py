@@ -26,6 +26,8 @@ from celery_strategies.broker.connect import REPLY_TIMEOUT
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.cluster.stores import get_routing_broker
 from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.ipc.dormancy import get_interval
+from celery_strategies.ipc.table import WorkerState
 from celery_strategies.worker import upstream
 from celery_strategies.worker.control import REVOKE_COMMANDS
 
@@ -40,23 +42,23 @@ def _is_set(flag: object) -> bool:
     return flag is not None and flag is not False
 
 
-def end_waits_at_shutdown(connection: Connection) -> None:
+def end_waits_at_shutdown(connection: Connection, worker: WorkerState) -> None:
     """Make ``drain_events`` on *connection* time out early in a warm shutdown.
 
     In a green worker, a signal does not interrupt that call. Celery's loop would wait for up to two seconds, and then
-    that of remote control for another.
+    that of remote control for another. A dormant worker, whose shutdown is never urgent, checks less often.
     """
     drain_events: Callable[..., object] = connection.drain_events
 
     def drain_in_steps(timeout: float | None = None, **options: object) -> object:
-        while timeout is not None and timeout > POLL_INTERVAL:
+        while timeout is not None and timeout > (step := get_interval(worker, POLL_INTERVAL)):
             try:
-                return drain_events(timeout=POLL_INTERVAL, **options)
+                return drain_events(timeout=step, **options)
             except TimeoutError:
                 # In a cold shutdown, the signal handler's greenlet stops the pool, and needs that time.
                 if _is_set(state.should_stop) and not _is_set(state.should_terminate):
                     raise
-                timeout -= POLL_INTERVAL
+                timeout -= step
         return drain_events(timeout=timeout, **options)
 
     vars(connection)["drain_events"] = drain_in_steps

@@ -19,6 +19,7 @@ from celery_strategies.broker.connect import close_idle_connections
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.ipc.dormancy import get_interval
 from celery_strategies.ipc.table import WorkerState
 from celery_strategies.utils import override_item
 from celery_strategies.worker import upstream
@@ -27,7 +28,6 @@ from celery_strategies.worker.control import (
     get_task_limits,
     warn_about_hidden_commands,
 )
-from celery_strategies.worker.pools.base import DORMANT_TIMER_INTERVAL
 from celery_strategies.worker.queue_declarer import QueueDeclarer
 from celery_strategies.worker.reconnect import (
     add_timeouts,
@@ -88,7 +88,7 @@ class SlotsStep(bootsteps.StartStopStep):
             )
             broker.select_server(connection)
             if consumer.pool.is_green:
-                end_waits_at_shutdown(connection)
+                end_waits_at_shutdown(connection, consumer.pool.table.worker)
             if consumer.connection is None:
                 self.connected_at = time.monotonic()
                 self.restorer.on_consumer_connect()
@@ -156,7 +156,7 @@ class SlotsStep(bootsteps.StartStopStep):
         start, worker = self._starts, consumer.pool.table.worker
 
         def plan() -> None:
-            period = max(interval, DORMANT_TIMER_INTERVAL) if worker.is_dormant else interval
+            period = get_interval(worker, interval)
             # At a multiple of the period, so that the process wakes once for all timers.
             consumer.timer.call_after(period - time.monotonic() % period, run)
 

@@ -257,7 +257,7 @@ EVENTS = {
     "task-sent": PRODUCER,
     "worker-online worker-offline": same("a warm shutdown"),
     "worker-heartbeat": same(
-        "worker state in bootsteps and heartbeats", note="The counts are up to 0.5 s old."
+        "worker state in bootsteps and heartbeats", note="The counts are up to a second old."
     ),
     "worker-elect worker-elect-ack": MAIN,
 }

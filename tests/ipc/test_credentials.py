@@ -26,7 +26,7 @@ def relay():
 def exchange(relay, provider):
     """Return what the sidecar gets while the main process answers with *provider*."""
     with ThreadPoolExecutor(1) as sidecar:
-        request = sidecar.submit(relay.request)
+        request = sidecar.submit(relay.request, Mock())
         wait_until(lambda: relay.answer(provider) or request.done())
         return request.result()
 
@@ -47,7 +47,7 @@ def test_the_previous_credentials_are_used_if_the_provider_fails_or_the_main_pro
         assert exchange(relay, Mock(side_effect=OSError("no token"))) == (None, "old")
     assert caplog.messages == ["The Redis credential provider has failed"]
     monkeypatch.setattr(credentials, "REQUEST_TIMEOUT", 0.05)
-    assert relay.request() == (None, "old")
+    assert relay.request(Mock()) == (None, "old")
 
 
 def test_a_server_without_a_provider_has_the_credentials_of_its_url():

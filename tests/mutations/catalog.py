@@ -33,6 +33,11 @@ MUTATIONS = {
         "previous and previous.tag ~= acked_tag",
         "previous and acked_tag == ''",
     ),
+    "lock-owner-becomes-dormant": Mutation(
+        "broker/lua/core/heartbeat.lua",
+        "if #registration.single_active > 0 then",
+        "if #registration.single_active > 0 and not dormant_interval_ms then",
+    ),
     "long-jobs-shut-their-queue-out": Mutation(
         "broker/lua/core/fetch.lua", "(count > lowest or had_slot)", "had_slot"
     ),

@@ -8,6 +8,7 @@ import pytest
 
 from celery_strategies.broker.store.base import BaseStore
 from celery_strategies.consumer import slot
+from celery_strategies.ipc import dormancy
 from celery_strategies.ipc.table import Phase
 from celery_strategies.sidecar import main, waker
 
@@ -24,13 +25,18 @@ class IdleWorker:
         self.sidecar.run_duties()
         self.run()
 
-    def run(self):
+    def run(self, turns=20):
         """Let all sidecars and the woken slots act until none has anything to do. Return their calls."""
         self.calls.clear()
-        for _ in range(20):
+        for _ in range(turns):
             for each in self.fleet:
                 each.take_turn()
         return self.calls
+
+    def kill(self):
+        """Make the worker go silent, as its machine would."""
+        self.fleet.remove(self)
+        self.sidecar.waker.disconnect()
 
     def take_turn(self):
         for _ in range(2):  # Redis has sent all earlier replies before it answers the second ping.
@@ -54,7 +60,7 @@ class IdleWorker:
 @pytest.fixture
 def start(make_worker, clock, monkeypatch):
     """Start an :class:`IdleWorker`. The clock is stopped, so no poll hides a lost marker."""
-    for module in (slot, main, waker):
+    for module in (dormancy, slot, main, waker):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=clock.time, sleep=None))
     monkeypatch.setattr(main, "wait_readable", lambda *_: None)
     fleet, calls, run_script = [], [], BaseStore.run_script

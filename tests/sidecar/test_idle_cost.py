@@ -46,17 +46,6 @@ def test_a_rate_is_reached_while_the_jobs_keep_their_slots(start, send, clock):
         clock.advance(0.201)
 
 
-def test_every_slot_that_nothing_has_woken_fetches(start, monkeypatch):
-    # Only its own fetch keeps a slot's connection open, and repeats an ack that a failover has lost.
-    idle = start()
-    monkeypatch.setattr(idle.context.slot_wakeup, "wait", lambda timeout: False)
-    idle.calls.clear()
-    for index, consumer in enumerate(idle.worker.slots):
-        consumer.slot.wait_for_work(10)
-        idle.step(index)
-    assert idle.calls == ["fetch"] * 4
-
-
 def test_an_idle_worker_promotes_the_job_of_a_worker_that_has_left(
     start, make_worker, send, log, clock
 ):

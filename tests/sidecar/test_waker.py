@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from celery_strategies.broker.models import Marker
 from celery_strategies.sidecar import waker
 
 with_and_without_tenants = pytest.mark.parametrize("fair_share", [None, True])
@@ -42,6 +43,17 @@ def test_a_burst_spreads_evenly(start, send, occupy, fair_share):
     counts = occupy(workers)
     assert sum(counts) == 12
     assert min(counts) >= 3
+
+
+def test_only_the_latest_of_two_markers_on_their_way_appoints_a_watcher(start, occupy):
+    workers = [start() for _ in range(3)]
+    [queue] = workers[0].context.queues
+    for _ in range(2):  # Redis gives each to a worker, and neither of them has read its own yet.
+        workers[0].context.store.set_markers({queue: Marker.WATCH})
+    workers[0].run()
+    for _ in range(3):
+        occupy(workers)
+        assert workers[0].calls == ["fetch"]
 
 
 def test_a_worker_without_an_idle_slot_passes_its_turn_on(start, occupy):
@@ -166,7 +178,7 @@ def test_the_last_worker_leaves_no_marker(redis, start, occupy):
     occupy(workers, 2)
     assert redis.client.exists("strategies:{jobs}:marker")
     idle.worker.stop()
-    assert not redis.client.exists("strategies:{jobs}:marker")
+    assert not redis.client.keys("strategies:{jobs}:*marker")
 
 
 def test_a_marker_of_the_wrong_type_is_moved_aside_and_logged(redis, start, occupy, clock, caplog):

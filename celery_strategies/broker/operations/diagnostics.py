@@ -59,7 +59,10 @@ def probe_worker_commands(store: OperatorStore) -> None:
     store.unregister(worker_id)
     execute("PUBLISH", keys.kombu_list(PROBE_QUEUE), "")  # Events and remote control use Pub/Sub.
     execute("HDEL", keys.queues, PROBE_QUEUE)
-    execute("DEL", *(key(PROBE_QUEUE) for key in (keys.state, keys.marker, keys.last_marker, keys.run_times)))
+    execute(
+        "DEL",
+        *(key(PROBE_QUEUE) for key in (keys.state, keys.marker, keys.last_marker, keys.run_times)),
+    )
 
 
 def probe_client_tracking(store: Store) -> None:

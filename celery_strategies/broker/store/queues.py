@@ -130,7 +130,9 @@ class QueueOperations(BaseStore):
         """Return with one command whether :meth:`find_pending_work` would find anything, or anything but timers."""
         timers, *others = _build_work_checks(self.keys.names, tuple(queues), ())
         checks = [timers, *others] if with_timers else others
-        return bool(self.connection.execute("EXISTS", *(key for _, *keys in checks for key in keys)))
+        return bool(
+            self.connection.execute("EXISTS", *(key for _, *keys in checks for key in keys))
+        )
 
     def set_markers(self, markers: Mapping[QueueSpec, Marker]) -> None:
         """Give the marker of each queue to the idle worker that has waited longest."""

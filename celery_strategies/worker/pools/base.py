@@ -30,6 +30,7 @@ from celery_strategies.execution.events import SharedClock
 from celery_strategies.execution.failures import get_private_tasks
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.runner import TaskRunner
+from celery_strategies.ipc.dormancy import get_interval
 from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import Settings
 
@@ -39,8 +40,6 @@ MIN_CAPACITY = 256
 COLD_SHUTDOWN_TIMEOUT = 1
 #: Seconds for which Celery's event loop may fail to supervise before the watchdog thread takes over.
 WATCHDOG_DELAY = 0.3
-#: The shortest interval of that loop's timers while the worker is dormant, in seconds. Celery's own timer is no slower.
-DORMANT_TIMER_INTERVAL = 1
 
 #: True while a revoke command is handled. A cold shutdown calls ``terminate_job`` too, but requeues the job.
 is_revoking = ContextVar("is_revoking", default=False)
@@ -159,8 +158,8 @@ class SlotPool(BasePool, Generic[Handle]):
                     self.table.phases[index] = Phase.UNUSED
             self.start_missing_slots()
         finally:
-            interval = DORMANT_TIMER_INTERVAL if self.table.worker.is_dormant else 0
-            self._overdue_at = time.monotonic() + interval + WATCHDOG_DELAY
+            next_run = time.monotonic() + get_interval(self.table.worker, 0)
+            self._overdue_at = next_run + WATCHDOG_DELAY
             self._supervise_lock.release()
 
     def _supervise_if_overdue(self) -> None:

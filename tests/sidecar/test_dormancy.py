@@ -1,0 +1,205 @@
+"""A worker without jobs costs Redis little, and is as quick as a busy one to start and to recover jobs."""
+
+from __future__ import annotations
+
+import time
+from unittest.mock import Mock
+
+import pytest
+
+from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.operations.workers import get_workers
+from tests.support.processes import count_wakeups
+from tests.support.waiting import wait_until
+
+FIVE_QUEUES = "jobs,b,c,d,e"
+
+
+@pytest.fixture
+def redis(start_redis):
+    """A server of the test's own, so that no client of an earlier test adds to the counts."""
+    return start_redis(keep=False)
+
+
+@pytest.fixture
+def wait(clock):
+    """Let time pass for the fleet of an idle worker, and return the scripts that it has called."""
+
+    def wait(idle, seconds):
+        calls = []
+        for _ in range(round(2 * seconds)):
+            clock.advance(0.5)
+            calls += idle.run(turns=4)
+        return calls
+
+    return wait
+
+
+def is_dormant(idle):
+    return idle.context.table.worker.is_dormant
+
+
+@pytest.mark.parametrize("has_scheduled_job", [False, True])
+def test_a_dormant_worker_sends_a_heartbeat_four_times_a_lease_and_little_else(
+    start, send, wait, has_scheduled_job
+):
+    idle = start(FIVE_QUEUES, strategies_fair_share=True)
+    send("a", tenant="a", countdown=3600 * has_scheduled_job)
+    wait(idle, 15)
+    calls = wait(idle, 60)
+    assert calls.count("heartbeat") == 24
+    assert calls.count("promote_scheduled") == has_scheduled_job
+    assert set(calls) <= {"heartbeat", "promote_scheduled", "refresh_reservations", "prune_running"}
+
+
+def test_a_dormant_worker_still_does_its_maintenance(start, wait):
+    idle = start()
+    wait(idle, 15)
+    assert wait(idle, 305).count("maintain_queues") == 1
+
+
+def test_a_job_starts_at_once_and_with_a_whole_lease(start, send, wait, clock):
+    idle = start()
+    while not is_dormant(idle):
+        wait(idle, 0.5)
+    assert wait(idle, 2) == []
+    send("a", "jobs", "work", 60)
+    assert idle.run()[:2] == ["fetch", "heartbeat"]
+    [worker] = get_workers(idle.context.store, clock.time())
+    assert worker.last_heartbeat == pytest.approx(clock.time(), abs=0.01)
+    assert wait(idle, 10).count("heartbeat") >= 20
+
+
+@pytest.mark.parametrize("offset", [0, 0.5, 1, 1.5, 2])
+def test_a_dormant_worker_recovers_a_dead_one_when_its_lease_ends(
+    app, start, send, log, wait, offset
+):
+    app.tasks["work"].acks_late = True
+    dead = start()
+    send("a", "jobs", "work", 60)
+    dead.run()
+    survivor = start()
+    wait(survivor, 15 + offset)
+    assert is_dormant(survivor)
+    dead.kill()
+    assert "unregister" not in wait(survivor, 9.5)
+    assert "unregister" in wait(survivor, 0.5)
+    assert log.read() == ["a", "a"]
+    survivor.worker.finish(*survivor.worker.busy_slots)
+    wait(survivor, 3)
+    assert is_dormant(survivor)
+
+
+@pytest.mark.parametrize("has_later_job", [False, True])
+def test_a_dormant_worker_promotes_the_job_of_a_dead_one(start, send, log, wait, has_later_job):
+    survivor = start()
+    if has_later_job:
+        send("later", countdown=3600)
+    wait(survivor, 5)
+    survivor.is_suspended = True
+    dead = start()
+    send("soon", countdown=8)
+    dead.step(0)
+    dead.kill()
+    survivor.is_suspended = False
+    wait(survivor, 8.5)
+    assert log.read() == ["soon"]
+
+
+def test_the_poll_of_a_dormant_worker_replaces_a_lost_marker(start, send, log, wait):
+    idle = start()
+    wait(idle, 5)
+    idle.sidecar.waker.connection.watched.clear()
+    send("a")
+    idle.run()
+    assert log.read() == []
+    wait(idle, 2.5)
+    assert log.read() == ["a"]
+
+
+def test_a_worker_with_a_single_active_consumer_queue_is_never_dormant(start, wait):
+    idle = start(strategies_single_active_consumer=["jobs"])
+    wait(idle, 5)
+    assert wait(idle, 5).count("heartbeat") == 10
+
+
+def test_a_closed_connection_ends_the_dormancy(redis, start, wait):
+    idle = start()
+    wait(idle, 5)
+    assert is_dormant(idle)
+    [blocked] = (each for each in redis.client.client_list() if each["cmd"] == "bzpopmin")
+    redis.client.client_kill_filter(_id=blocked["id"])
+    idle.run()
+    assert not is_dormant(idle)
+
+
+def test_a_job_that_is_fetched_during_the_heartbeat_ends_the_dormancy(start, send, wait):
+    idle = start()
+    wait(idle, 1.5)
+    store = idle.sidecar.context.store
+    heartbeat = store.heartbeat
+
+    def fetch_meanwhile(*args, **options):
+        reply = heartbeat(*args, **options)
+        if reply.is_dormant:
+            send("a", "jobs", "work", 60)
+            idle.step(0)
+        return reply
+
+    store.heartbeat = fetch_meanwhile
+    wait(idle, 1)
+    assert idle.worker.busy_slots == [0]
+    assert not is_dormant(idle)
+
+
+def test_an_idle_slot_fetches_once_after_a_job_and_after_a_lost_connection(start, send, clock):
+    # Only its own fetch repeats an ack that a failover has lost.
+    def count_fetches(seconds):
+        count = 0
+        for _ in range(seconds // 10):
+            clock.advance(10)
+            for index, consumer in enumerate(idle.worker.slots):
+                if consumer.slot.check_while_idle():
+                    count += 1
+                    idle.step(index)
+        return count
+
+    idle = start(strategies_stale_after=3600)
+    count_fetches(10)
+    assert count_fetches(100) == 0
+    send("a")
+    idle.run()
+    assert count_fetches(100) == 1
+    idle.sidecar._is_worker_running = Mock(return_value=False)
+    idle.sidecar._on_redis_error(ConnectionLost())
+    assert count_fetches(100) == 4
+
+
+def test_an_idle_slot_keeps_its_connection_open(redis, start, monkeypatch):
+    idle = start()
+    idle.step(0)
+    redis.client.config_resetstat()
+    assert not idle.worker.slots[0].slot.check_while_idle()
+    assert "cmdstat_ping" not in redis.client.info("commandstats")
+    monkeypatch.setattr("celery_strategies.consumer.slot.KEEPALIVE_INTERVAL", 0)
+    assert not idle.worker.slots[0].slot.check_while_idle()
+    assert redis.client.info("commandstats")["cmdstat_ping"]["calls"] == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "eventlet", "asyncio", "solo"])
+def test_a_real_worker_becomes_quiet(redis, start_worker, send, log, pool):
+    def measure():
+        """Return the commands and the wakeups of each second, over two heartbeats."""
+        before = redis.client.info("stats")["total_commands_processed"], count_wakeups(*pids)
+        time.sleep(5)
+        after = redis.client.info("stats")["total_commands_processed"], count_wakeups(*pids)
+        return [(new - old) / 5 for new, old in zip(after, before, strict=True)]
+
+    worker = start_worker(FIVE_QUEUES, pool=pool, slots=8)
+    send("a b c")
+    log.wait(3)
+    pids = worker.processes()
+    wait_until(lambda: max(measure()) < 10, "the worker is quiet", 60)
+    send("d")
+    log.wait(4)
