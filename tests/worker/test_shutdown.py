@@ -81,7 +81,7 @@ def test_a_wait_for_events_is_cut_short_only_by_a_warm_shutdown(monkeypatch, tim
         monkeypatch.setattr(shutdown.state, flag, 0 if flag in flags else None)
     drain_events = Mock(side_effect=TimeoutError)
     connection = SimpleNamespace(drain_events=drain_events)
-    shutdown.end_waits_at_shutdown(connection)
+    shutdown.end_waits_at_shutdown(connection, Mock(is_dormant=False))
     with pytest.raises(TimeoutError):
         connection.drain_events(timeout=timeout)
     assert [call.kwargs["timeout"] for call in drain_events.mock_calls] == pytest.approx(waits)
