@@ -3,6 +3,7 @@
 upkeep      the Redis CPU time for 1,000 workers of 16 busy slots and a heartbeat interval of 10 s, which run the
             sidecar's own code in this process
 queues      the commands that a real, idle worker with 300 queues causes, including those in scripts
+probe       the CPU time of one health probe, and of a Python that does nothing
 recovery    the Redis time for recovering a dead worker, by the number of its jobs
 flood       how soon a tenant's job starts behind 500,000 jobs of another, which were queued while no worker ran
 tenants     the Redis CPU time for each job of a backlog that belongs to 10, 1,000 or 100,000 tenants
@@ -15,10 +16,13 @@ import argparse
 import heapq
 import os
 import resource
+import subprocess
+import sys
 import time
 import uuid
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
+from pathlib import Path
 from statistics import median
 from typing import Any
 
@@ -162,6 +166,27 @@ def measure_queues(count: int = 300, seconds: float = 20) -> Figures:
     }
 
 
+def measure_probe(count: int = 50) -> Figures:
+    """Probe a real worker. Most of the cost is Python's start, which an editable install makes dearer."""
+
+    def measure(*command: str | Path) -> float:
+        before = resource.getrusage(resource.RUSAGE_CHILDREN)
+        subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
+        after = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return 1000 * (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime)
+
+    probe = Path(sys.executable).with_name("celery-strategies-health")
+    with run_redis() as server:
+        path = str(server.folder / "health")
+        with run_worker(server, 4, "--health-socket", path):
+            samples = [
+                (measure(probe, "live", path), measure(sys.executable, "-c", ""))
+                for _ in range(count)
+            ]
+    names = ("CPU, ms", "of that for starting Python")
+    return dict(zip(names, map(median, zip(*samples, strict=True)), strict=True))
+
+
 def measure_recovery() -> Figures:
     """Unregister crashed workers of three sizes."""
     figures = {}
@@ -293,6 +318,7 @@ def measure_partitions(*, rounds: int) -> Figures:
 
 MEASUREMENTS: dict[str, Callable[..., Figures]] = {
     "queues": measure_queues,
+    "probe": measure_probe,
     "recovery": measure_recovery,
     "flood": measure_flood,
     "tenants": measure_tenants,

@@ -140,9 +140,9 @@ WORKER_OPTIONS: dict[str, dict[str, Any]] = {
         "help": "Stay on standby while a worker with a higher priority consumes the queue. "
         "Overrides strategies_consumer_priority.",
     },
-    "without-fair-share": {
-        "is_flag": True,
-        "help": "Do not sort jobs by tenant, which would hide them from the queue's stock workers.",
+    "health-socket": {
+        "metavar": "PATH",
+        "help": "Answer celery-strategies-health on this Unix socket. As in --pidfile, %n is the worker's name.",
     },
     "partition": {
         "metavar": "NAME",

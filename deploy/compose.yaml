@@ -17,12 +17,12 @@ services:
   worker:
     <<: *proj
     # Without -c, Celery starts a process for each core of the machine.
-    command: celery -A proj worker -P strategies -c 4 -l INFO
+    command: celery -A proj worker -P strategies -c 4 -l INFO --health-socket /dev/shm/health
     # Longer than your longest job. Docker then kills the container; the default is only 10 s.
     stop_grace_period: 10m
     # Passes for a busy worker; fails if it is frozen or Redis is down. Compose only reports the result.
     healthcheck:
-      test: [CMD, celery, -A, proj, strategies, alive]
+      test: [CMD, celery-strategies-health, ready, /dev/shm/health]
       start_period: 1m
 
   # Run only one beat: two would publish every periodic task twice.

@@ -46,17 +46,14 @@ from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.rollback import await_heartbeats, roll_back_queue, validate_rollback
 from celery_strategies.admin.snapshot import UNFINISHED_STATES, UNSTARTED_STATES, JobState, Snapshot
 from celery_strategies.admin.targets import check_tenant, find_stores
-from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.broker.models import Backlog, Retention, is_broadcast_queue
 from celery_strategies.broker.models.ids import Target, parse_name
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
 from celery_strategies.broker.operations.browse import parse_envelope
-from celery_strategies.broker.operations.diagnostics import probe_writes
 from celery_strategies.broker.operations.editing import Edit
 from celery_strategies.broker.operations.limits import get_limits
-from celery_strategies.broker.operations.workers import Worker, get_workers
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.broker.usage.ledger import select_resolution
 from celery_strategies.broker.usage.models import UsageByTenant
@@ -189,28 +186,6 @@ class Client:
             for interval in get_usage(each, queue, now, period).intervals:
                 parts[interval.start // length].append(interval)
         return [UsageByTenant.add_up(parts[number]) for number in sorted(parts)]
-
-    @_connected
-    def find_workers(self, name: str) -> list[Worker]:
-        """Return the live workers with a name. This reads no queues, so it is cheap enough for probes.
-
-        Args:
-            name: The node name, such as `celery@host`.
-        """
-        failure = None
-        # The default partition, which may be down, is asked for the former ones last.
-        for get_stores in (self.store.partitions.get_mapped, self.store.partitions.get_former):
-            for store in get_stores():
-                try:
-                    probe_writes(store)  # Without writes, a healthy worker would appear dead.
-                    workers = get_workers(store, queries.get_time(store), name)
-                    if alive := [worker for worker in workers if worker.is_alive]:
-                        return alive
-                except ConnectionLost as error:
-                    failure = error  # The worker may be in a partition that works.
-        if failure is not None:
-            raise failure
-        return []
 
     def iter_audit_log(self) -> Iterator[AuditEntry]:
         """Yield the latest 10,000 changes and 10,000 revokes, newest first."""

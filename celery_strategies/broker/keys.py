@@ -46,7 +46,6 @@ TEMPLATES = {
     "broadcast_number": "broadcast_number:<id>",
     "usage_report_number": "usage_report_number:<id>",
     "usage_queues": "usage_queues",
-    "worker_ids": "worker_ids:<name>",
     "limit": "limit:<limit>",
     "blocked_queues": "blocked_queues:<limit>",
     "last_holder": "last_holder:<limit>",
@@ -162,10 +161,6 @@ class Keys:
     def worker(self, worker_id: str) -> str:
         """Return the key of the hash with a worker's description and reservations."""
         return self._build("worker", worker_id)
-
-    def worker_ids(self, name: str) -> str:
-        """Return the key of the set of the registered workers that have a node name."""
-        return self._build("worker_ids", name)
 
     def limit(self, limit: LimitId) -> str:
         """Return the key of the hash with a limit's rule, rate state and pause."""

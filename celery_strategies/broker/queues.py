@@ -32,8 +32,7 @@ def build_queue_options(queue: Queue, settings: Settings) -> QueueOptions:
             share_by_time=share_by_time,
             ordered=True,
         )
-    has_tenants = settings.fair_share or limits.tenants or limits.tenant_default
-    if has_tenants and not settings.without_fair_share:
+    if settings.fair_share or limits.tenants or limits.tenant_default:
         return replace(
             options,
             tenant_header=settings.fair_key_header,

@@ -98,10 +98,13 @@ def poll_stock_workers(app: Celery, own_workers: Collection[str] = ()) -> dict[s
 
 @register("stock")
 def check_stock_workers(queues: Collection[str], poll: Poll) -> Iterator[Finding]:
-    """Name the stock workers of the queues whose backlog is sorted by tenant, into lists that they do not read."""
+    """Name the stock workers that consume the same queues as ours. They block on the list, and so are served first."""
     stock = poll() if queues else {}
     for queue in queues:
         if names := ", ".join(sorted(name for name in stock if queue in stock[name])):
-            message = f"fair share takes the backlog of {queue} away from the stock workers {truncate_line(names)}"
-            hint = "restart them with -P strategies, or stop ours, roll back, and use --without-fair-share"
+            message = (
+                f"{queue} also has stock workers: {truncate_line(names)}. They get each new job first, so "
+                "the others may run nothing. They ignore limits, and cannot see a backlog that is sorted by tenant"
+            )
+            hint = f"give each queue one kind of worker: stop them, or take {queue} out of their -Q"
             yield Finding.warning("stock workers", message, hint, queue=queue)

@@ -18,7 +18,7 @@ COMMANDS = {
     **dict.fromkeys(("limits", "audit-log"), "inspect"),
     **dict.fromkeys(("explain", "jobs"), "jobs"),
     **dict.fromkeys(("pause", "resume", "weight", "limit", "retention", "rollback"), "control"),
-    **dict.fromkeys(("doctor", "alive", "repair", "record", "simulate"), "diagnostics"),
+    **dict.fromkeys(("doctor", "repair", "record", "simulate"), "diagnostics"),
     **dict.fromkeys(("exporter", "web"), "servers"),
 }
 

@@ -1,4 +1,4 @@
-"""Diagnostic commands: ``doctor``, ``alive``, ``repair``, ``record`` and ``simulate``."""
+"""Diagnostic commands: ``doctor``, ``repair``, ``record`` and ``simulate``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import TextIO
 
 import click
-from celery.utils.nodenames import default_nodename, host_format
 from click.core import ParameterSource
 
 from celery_strategies.admin import Client, run_checks, simulate_strategy
@@ -32,9 +31,6 @@ from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import Settings, load_settings
 from celery_strategies.simulation.replay import compare_disciplines, read_log
 
-#: Exit code of ``alive`` for a dead worker. Click uses 1 for errors and 2 for wrong usage.
-EXIT_WORKER_DEAD = 3
-
 
 @click.command()
 @json_option
@@ -53,29 +49,6 @@ def doctor(context: CLIContext, as_json: bool) -> None:
             click.echo("No problems found.")
     if any(finding.is_error for finding in findings):
         raise SystemExit(1)
-
-
-@click.command(epilog=format_example("alive reports@%h"))
-@click.argument("node_name", metavar="[WORKER]", default="celery@%h")
-@pass_client
-def alive(client: Client, node_name: str) -> None:
-    """Check that a worker is alive, even if it is busy. For probes and health checks.
-
-    WORKER is the node name given with -n. Exits with 3 if the worker is dead or frozen, or if the event loop of
-    its asyncio pool has been blocked for a minute. Exits with 1 if Redis is unavailable or none of the worker's slots
-    has started yet.
-    """
-    name = host_format(default_nodename(node_name))
-    workers = client.find_workers(name)
-    if not workers:
-        print_line(f"{name} is dead, frozen, or not running with -P strategies")
-        raise SystemExit(EXIT_WORKER_DEAD)
-    if all(worker.stuck for worker in workers):
-        print_line(f"{name} is stuck: its event loop is blocked. Its log names the task")
-        raise SystemExit(EXIT_WORKER_DEAD)
-    if not any(worker.ready for worker in workers):
-        raise StrategiesError(f"no slot of {name} has started yet. If this persists, check its log")
-    print_line(f"{name} is alive")
 
 
 @click.command()

@@ -1,6 +1,6 @@
 """Print lines, tables, progress and JSON.
 
-Rich is imported inside the functions that need it, so that probes such as ``alive`` do not pay for loading it.
+Rich is imported inside the functions that need it, so that commands that print no table do not pay for loading it.
 """
 
 from __future__ import annotations

@@ -137,6 +137,7 @@ class WorkerContext(SlotContext):
             credentials_fd,
             self.settings.max_deliveries,
             self.settings.sentinel_pause,
+            self.settings.health_fd,
         )
         return SidecarProcess(config, self.table.worker)
 

@@ -152,7 +152,7 @@ class Settings:
         group_key_header: Header that holds the group.
         strict: Whether producers raise on invalid values instead of logging them.
         placement: Not a setting. A starting worker derives it from its queues and the broker.
-        without_fair_share: Not a setting, but a worker's option.
+        health_fd: Not a setting. The socket that a worker has opened for ``--health-socket``.
     """
 
     strategy: Strategy | CustomStrategy = "priority"
@@ -186,7 +186,7 @@ class Settings:
     group_key_header: str = "group_key"
     strict: bool = False
     placement: WorkerPlacement = field(default_factory=WorkerPlacement)
-    without_fair_share: bool = False
+    health_fd: int | None = None
 
     @property
     def tenant_header(self) -> str:

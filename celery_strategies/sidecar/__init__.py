@@ -2,5 +2,5 @@
 
 ``main`` has the loop, which promotes, classifies and maintains by itself, and calls ``heartbeat``, ``waker``,
 ``recoverer`` and ``reporter`` for the other duties. ``process`` starts and supervises the sidecar from the worker's
-main process. Times are ``time.monotonic()`` seconds.
+main process, and ``health`` answers probes. Times are ``time.monotonic()`` seconds.
 """

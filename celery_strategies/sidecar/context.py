@@ -24,12 +24,14 @@ class SidecarConfig:
     credentials_fd: int | None
     max_deliveries: int
     sentinel_pause: bool = False
+    #: The listening socket of ``--health-socket``.
+    health_fd: int | None = None
 
     @property
     def inherited_fds(self) -> tuple[int, ...]:
         """The file descriptors that the sidecar must inherit."""
-        relay = () if self.credentials_fd is None else (self.credentials_fd,)
-        return *self.worker.inherited_fds, *relay
+        optional = (fd for fd in (self.credentials_fd, self.health_fd) if fd is not None)
+        return *self.worker.inherited_fds, *optional
 
 
 class SidecarContext(SharedState):

@@ -24,6 +24,7 @@ from celery_strategies.ipc.control_log import AddQueue, ControlCommand, RemoveQu
 from celery_strategies.ipc.reports import LogReport, ReportWriter
 from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL
 from celery_strategies.sidecar.context import SidecarContext
+from celery_strategies.sidecar.health import answer_probes
 from celery_strategies.sidecar.heartbeat import Heartbeat
 from celery_strategies.sidecar.recoverer import Recoverer
 from celery_strategies.sidecar.reporter import UsageReporter
@@ -269,6 +270,8 @@ def main() -> None:
     reports = ReportWriter(report_fd)
     logging.getLogger("celery_strategies").addHandler(ReportHandler(reports))
     context = SidecarContext(config, reports)
+    if config.health_fd is not None:
+        answer_probes(context, config.health_fd)
     if config.sentinel_pause:
         watch_sentinels(context.broker)
     Sidecar(context).run()

@@ -11,6 +11,7 @@ import cloudpickle
 from celery import Celery, bootsteps
 from celery.concurrency.base import BasePool
 from celery.utils.imports import symbol_by_name
+from celery.utils.nodenames import node_format
 from celery.worker import WorkController
 from celery.worker.consumer import Consumer
 
@@ -31,6 +32,7 @@ from celery_strategies.publishing import unique
 from celery_strategies.publishing.declarations import validate_wrappers
 from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE, validate_limits
 from celery_strategies.settings import POOLS, Settings
+from celery_strategies.sidecar.health import open_health_socket
 from celery_strategies.strategies import get_strategy_name
 from celery_strategies.system import validate_platform
 from celery_strategies.topics import get_subscription_ranks
@@ -61,6 +63,9 @@ def install_pool(worker: WorkController, settings: Settings) -> None:
     if settings.pool == "prefork":
         _validate_start_method(worker)
         upstream.resolve_auto_concurrency(worker)
+    if (path := worker.options.get("strategies_health_socket")) is not None:
+        health_fd = open_health_socket(node_format(path, worker.hostname))
+        settings = replace(settings, health_fd=health_fd)
     consumer_class = symbol_by_name(worker.consumer_cls)
     worker.pool_cls = _create_pool_class(settings, consumer_class)
     worker.Blueprint = _add_steps(worker.Blueprint, RedisLockStep, RevokeListenerStep)
@@ -84,7 +89,7 @@ def _extend_banner(worker: WorkController, settings: Settings) -> None:
     lines = (
         "[strategies]",
         f".> strategy:   {get_strategy_name(settings.strategy)}",
-        f".> fair share: {'ON' if settings.fair_share and not settings.without_fair_share else 'OFF'}",
+        f".> fair share: {'ON' if settings.fair_share else 'OFF'}",
     )
     section, startup_info = "".join(f"{'':16}{line}\n" for line in lines), worker.startup_info
     worker.startup_info = lambda *args, **kwargs: startup_info(*args, **kwargs) + section

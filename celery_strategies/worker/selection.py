@@ -6,7 +6,6 @@ replace the function in a later receiver of ``worker_init``.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 from celery import Celery, bootsteps, concurrency, signals
@@ -53,8 +52,6 @@ def configure_worker(worker: WorkController) -> None:
         if _uses_strategies(worker, settings):
             from celery_strategies.worker.boot import install_pool
 
-            if worker.options.get("strategies_without_fair_share"):
-                settings = replace(settings, without_fair_share=True)
             install_pool(worker, settings)
         else:
             _configure_stock_worker(worker, settings)
@@ -65,6 +62,8 @@ def configure_worker(worker: WorkController) -> None:
 def _configure_stock_worker(worker: WorkController, settings: Settings) -> None:
     """Let a stock worker consume all priority levels, free unique keys, and be recorded."""
     validate_stock_worker(settings)
+    if (path := worker.options.get("strategies_health_socket")) is not None:
+        raise invalid_setting("--health-socket", path, "needs `celery worker -P strategies`")
     if settings != Settings() and _count_levels(worker.app, settings):
         worker.app.steps["consumer"].add(PriorityLevelsStep)
     if settings.fair_share:

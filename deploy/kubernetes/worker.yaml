@@ -19,24 +19,22 @@ spec:
         - name: worker
           image: proj
           # Without -c, Celery starts a process for each core of the machine, whatever the limits below are.
-          args: [celery, -A, proj, worker, -P, strategies, -Q, celery, -c, "4", -l, INFO]
+          args: [celery, -A, proj, worker, -P, strategies, -Q, celery, -c, "4", -l, INFO, --health-socket, /dev/shm/health]
           envFrom:
             - secretRef: { name: proj }
           # Old workers stop only after the new ones have reached Redis. This tolerates a Redis outage of an hour.
           startupProbe:
             exec:
-              command: [celery, -A, proj, strategies, alive]
-            # Longer than strategies_stale_after: a killed worker of this pod appears alive until its lease expires.
-            initialDelaySeconds: 15
+              command: [celery-strategies-health, ready, /dev/shm/health]
             periodSeconds: 5
-            timeoutSeconds: 30 # Allows for Python's start-up time.
+            timeoutSeconds: 10
             failureThreshold: 720
-          # Only exit code 3 means that the worker is dead or frozen. A restart does not help if Redis is down.
+          # Fails only if the worker is dead or frozen. A restart does not help if Redis is down.
           livenessProbe:
             exec:
-              command: [sh, -c, "timeout 25 celery -A proj strategies alive; test $? != 3"]
+              command: [celery-strategies-health, live, /dev/shm/health]
             periodSeconds: 30
-            timeoutSeconds: 30
+            timeoutSeconds: 10
             failureThreshold: 3
             terminationGracePeriodSeconds: 30 # A frozen worker finishes no job: do not wait for an hour.
           resources:

@@ -59,7 +59,7 @@ def test_every_command_works_without_administrative_commands(restricted_worker, 
             "jobs cancel waiting --force",
             "jobs delete --queue jobs --force",
         ),
-        *("audit-log", f"alive {restricted_worker.context.info.name}"),
+        "audit-log",
     ]
     for line in lines:
         command(line)

@@ -29,8 +29,8 @@ def test_a_list_has_running_jobs_and_then_the_next_ones(redis, app, send, store,
 def test_only_workers_with_a_lease_are_live(app, store, fake_worker):
     fake_worker("alive")
     fake_worker("dead").expire_lease()
-    assert [worker.name for worker in Client(app).find_workers("alive")] == ["alive"]
-    assert Client(app).find_workers("dead") == []
+    workers = Client(app).get_snapshot().workers
+    assert {each.name: each.is_alive for each in workers} == {"alive": True, "dead": False}
 
 
 def test_an_override_cannot_raise_the_reported_concurrency_of_a_group(store, command):

@@ -96,7 +96,7 @@ def test_no_key_of_the_wrong_type_loses_or_repeats_a_job(fleet: Fleet, clock, na
             for stage, _ in enumerate(move_jobs_around(fleet)):
                 if stage == damaged_stage and not (name in JOB_KEYS and client.exists(key)):
                     client.delete(key)
-                    is_set = name in ("worker_ids", "blocked_queues")
+                    is_set = name == "blocked_queues"
                     (client.set if is_set else client.sadd)(key, "foreign")
         if b"foreign" in (client.dump(key) or b""):
             client.delete(key)

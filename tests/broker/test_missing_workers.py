@@ -86,7 +86,7 @@ def test_a_death_that_the_worker_itself_has_seen_is_reported_at_once(fleet, tag)
 
 def test_a_missing_worker_is_listed_as_dead_with_its_job_and_its_last_heartbeat(fleet, tag):
     now_ms = tag.fetched_at_us // 1000 + 1000 * LEASE
-    [worker] = get_workers(fleet.store, now_ms / 1000, "away")
+    [worker] = [each for each in get_workers(fleet.store, now_ms / 1000) if each.id == "away"]
     assert not worker.is_alive
     assert now_ms - round(1000 * worker.last_heartbeat) == 1000 * LEASE
     assert [each.delivery_tag for each in worker.running_jobs] == [tag]

@@ -90,7 +90,7 @@ def test_the_interval_and_the_lease_are_as_set_unless_a_lock_depends_on_the_inte
     info = WorkerInfo("worker", queues=("jobs",), stale_after=12, heartbeat_interval=3)
     reply = fleet.declare(info, FAIR)
     assert (reply.interval, reply.competitors) == (3, 299)
-    [record] = get_workers(fleet.store, 0, "worker")
+    [record] = [each for each in get_workers(fleet.store, 0) if each.id == "worker"]
     assert (
         fleet.client.zscore("strategies:workers", "worker") - round(1000 * record.last_heartbeat)
         == 12_000

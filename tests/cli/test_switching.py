@@ -55,16 +55,6 @@ def test_an_empty_recording_is_an_error(command, tmp_path):
     )
 
 
-def test_a_worker_without_fair_share_leaves_the_backlog_to_stock_workers(
-    app, redis, send, start_worker, log
-):
-    app.conf.update(SETTINGS)
-    send("a1 a2 a3", "jobs", "late", 600, tenant="a")
-    start_worker("jobs", "--without-fair-share")
-    log.wait(1)
-    assert redis.client.llen("jobs") == 2
-
-
 @pytest.mark.parametrize(
     ("pool", "levels"),
     [

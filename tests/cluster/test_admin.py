@@ -121,7 +121,6 @@ def test_figures_are_totals_and_each_partition_has_its_own(
     assert status["partitions"]["b"]["workers"] == ["worker@b"]
     assert re.search(r"\nc +127.0.0.1:\d+ +1 +0 +0 +reports", command("status"))
     assert re.search(r"acme +38 +0 +0 +2", command("tenants --queue jobs"))
-    assert "alive" in command("alive worker@b")
     assert "(partition c) is waiting" in command("explain report")
     assert len(list_jobs(app)) == 41
 
@@ -406,7 +405,7 @@ def test_a_worker_drains_a_former_partition_and_doctor_says_when_it_can_stop(
     worker.wait_for_line("Draining queue jobs in partition a")
     assert sorted(log.wait(3)) == ["last", "limited", "orphan"]
     wait_until(result.failed, "the chord has failed with its member")
-    assert "alive" in command(f"alive {worker.name}")
+    assert worker.name in command("status")
     command("jobs run-now -f")
     assert log.wait(4)[3] == "scheduled"
 
@@ -456,8 +455,7 @@ def test_an_unreachable_partition_is_named_and_the_others_are_shown(
 
     assert "unreachable, and missing from all figures" in command("status")
     assert any(each.startswith("partition a is unreachable") for each in get_findings(command))
-    assert "alive" in command("alive worker@b")
-    assert "unreachable" in command("alive worker@a", 1)
+    assert "worker@b" in command("status")
     assert "unreachable" in command("pause --queue jobs", 1)
     command("pause --queue reports")
     assert "unreachable" in command("jobs list", 1)

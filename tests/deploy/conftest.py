@@ -85,7 +85,7 @@ class Program:
 def start(redis, tmp_path) -> Iterator[Callable[..., Program]]:
     """Start a command in a folder that has the project of ``deploy``. It listens on *port* of this machine only.
 
-    That folder is also the ``/tmp`` and the ``/data`` of a container. *extra_env* is added to the environment.
+    That folder is also a container's ``/tmp``, ``/dev/shm`` and ``/data``. *extra_env* is added to the environment.
     """
     (tmp_path / "proj.py").write_text((DEPLOY / "proj.py").read_text())
     programs: list[Program] = []
@@ -102,7 +102,7 @@ def start(redis, tmp_path) -> Iterator[Callable[..., Program]]:
     ) -> Program:
         argv = shlex.split(command) if isinstance(command, str) else command
         argv = ["127.0.0.1" if word == "0.0.0.0" else word for word in argv]
-        argv = [re.sub(r"^/(tmp|data)/(?=[^/]+$)", f"{tmp_path}/", word) for word in argv]
+        argv = [re.sub(r"^/(tmp|data|dev/shm)/(?=[^/]+$)", f"{tmp_path}/", word) for word in argv]
         if argv[0] == "celery" and {"exporter", "web"} & {*argv}:
             argv += ["--port", str(port or free_port())]
         programs.append(Program(argv, tmp_path, {**env, "CELERY_BROKER_URL": url, **extra_env}))

@@ -34,7 +34,6 @@ def test_each_service_starts_and_stops(start, command):
 
 
 def test_a_worker_keeps_running_jobs_while_its_main_process_is_frozen(start_worker, send, log):
-    """The liveness probe therefore does not need to check the main process."""
     worker = start_worker()
     os.kill(worker.process.pid, signal.SIGSTOP)
     send("a b")

@@ -66,12 +66,12 @@ def test_page_installs_all_that_its_examples_need(
 
 
 def test_inline_and_reference_commands_run(app, start_worker, send, log, command):
-    """Server commands are covered by console blocks, ``alive`` by tests/deploy, and ``record`` by tests/cli."""
+    """Server commands are covered by console blocks, and ``record`` by tests/cli."""
     app.conf.strategies_fair_share = True
     worker = start_worker("reports,exports,celery")
     send("long", "reports", "work", 60, tenant="acme", task_id="TASK_ID")
     log.wait(1)
-    example = re.compile(r"celery -A proj strategies (?!exporter|web|alive|record)([^[]+)")
+    example = re.compile(r"celery -A proj strategies (?!exporter|web|record)([^[]+)")
     lines = {
         found[1] for page in PAGES for found in map(example.fullmatch, extract_code(page)) if found
     }

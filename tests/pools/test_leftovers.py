@@ -94,15 +94,6 @@ def test_the_time_for_which_a_loop_is_blocked_grows_until_it_resumes(caplog):
         loop.close()
 
 
-def test_alive_fails_while_the_event_loop_is_stuck(clock, make_worker, command):
-    worker = make_worker()
-    for is_stuck, exit_code, text in ((True, 3, "is stuck"), (False, 0, "is alive")):
-        worker.context.table.worker.is_stuck = is_stuck
-        clock.advance(1)
-        worker.drain()
-        assert text in command(f"alive {worker.context.info.name}", exit_code)
-
-
 def test_a_result_that_the_event_loop_drops_is_unsubscribed_by_its_thread(app, monkeypatch):
     backend, cancelled = app.backend, []
     monkeypatch.setattr(backend.result_consumer, "cancel_for", cancelled.append)

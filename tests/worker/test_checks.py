@@ -25,7 +25,7 @@ def test_stock_workers_are_named_until_they_are_switched(app, start_worker, comm
     assert "fair share: ON" in first.log()
     second = start_worker(strategies_fair_share=True, pool=pool)
     [finding] = json.loads(command("doctor --json"))
-    assert finding["message"].endswith("backlog of jobs away from the stock workers old@test")
+    assert finding["message"].startswith("jobs also has stock workers: old@test. They get each new")
     wait_until(lambda: "{message}. Hint: {hint}".format(**finding) in second.log())
     stock.close()
     start_worker("jobs", "-n", "old@test", strategies_fair_share=True, pool="solo")

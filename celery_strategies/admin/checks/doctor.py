@@ -139,13 +139,8 @@ class Checker:
 
 def _check_workers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> list[Finding]:
     """Check the workers of one server, and the stock workers beside them."""
-    # Jobs stay sorted by tenant when fair share is turned off.
-    fair = [
-        name
-        for name, each in snapshot.queues.items()
-        if each.consumers and (each.has_tenants or any(part.tenant for part in each.subqueues))
-    ]
-    return run("workers", store, snapshot, poll) + run("stock", fair, poll)
+    consumed = [name for name, each in snapshot.queues.items() if each.consumers]
+    return run("workers", store, snapshot, poll) + run("stock", consumed, poll)
 
 
 @register("probe")
@@ -263,13 +258,11 @@ def _check_settings(
 
 def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
     """Warn about workers whose settings differ from this app's, and about jobs without a tenant."""
+    expected = build_queue_options(kombu.Queue(queue.name), settings)
     if settings.fair_share and queue.consumers and not queue.has_tenants:
         message = f"the workers of {queue.name} do not use fair share, but this app enables it"
-        hint = "once the queue has no stock workers, restart them with the same settings and no --without-fair-share"
-        yield Finding.warning("fair share", message, hint)
-        settings = replace(settings, without_fair_share=True)  # Such workers have no tenant limits.
-    expected = build_queue_options(kombu.Queue(queue.name), settings)
-    if queue.consumers and _normalize_limits(expected) != _normalize_limits(queue.options):
+        yield Finding.warning("fair share", message, "restart them with the same settings")
+    elif queue.consumers and _normalize_limits(expected) != _normalize_limits(queue.options):
         message = f"the workers of {queue.name} and this app have different strategies_limits"
         hint = "use the same settings everywhere: those of the newest live worker apply"
         yield Finding.warning("limits", message, hint)

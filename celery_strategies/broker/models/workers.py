@@ -40,8 +40,6 @@ class WorkerInfo:
     ready: bool = False
     #: Whether a shutdown has begun.
     stopping: bool = False
-    #: Whether the event loop of the asyncio pool has long been blocked.
-    stuck: bool = False
     #: Whether a job's priority counts before the strategy.
     priority_across_queues: bool = False
     #: How many succeeded jobs each of the worker's queues keeps, and the tasks whose arguments are left out of those.

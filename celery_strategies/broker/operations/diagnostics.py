@@ -27,15 +27,6 @@ def requires_full_coverage(store: Store) -> bool | None:
     return b"yes" in reply if isinstance(reply, list) else None
 
 
-def probe_writes(store: Store) -> None:
-    """Send a write that changes nothing.
-
-    Raises:
-        ResponseError: Redis refuses writes.
-    """
-    store.connection.execute("ZREM", store.keys.workers, "")
-
-
 def probe_worker_commands(store: OperatorStore) -> None:
     """Run a worker's operations on a temporary queue, then delete its keys.
 

@@ -33,18 +33,11 @@ class Worker(WorkerInfo):
     task_names: frozenset[str] = field(repr=False)
 
 
-def get_workers(store: Store, now: float, name: str | None = None) -> list[Worker]:
-    """Return all registered workers, or those with a node name, including dead ones that are not yet recovered."""
-    keys, execute = store.keys, store.connection.execute
-    if name is None:
-        leases = list(dict(store.scan_items("ZSCAN", keys.workers)).items())
-    elif members := execute("SMEMBERS", keys.worker_ids(name)):
-        pairs = zip(members, execute("ZMSCORE", keys.workers, *members), strict=True)
-        leases = [(member, score) for member, score in pairs if score]
-    else:
-        leases = []
+def get_workers(store: Store, now: float) -> list[Worker]:
+    """Return all registered workers, including dead ones that are not yet recovered."""
+    keys = store.keys
     workers = []
-    for member, score in leases:
+    for member, score in dict(store.scan_items("ZSCAN", keys.workers)).items():
         worker_id, lease_expiry = member.decode(), float(score) / 1000
         fields = dict(store.scan_items("HSCAN", keys.worker(worker_id)))
         info = WorkerInfo.parse(fields[b"info"]) if b"info" in fields else WorkerInfo(worker_id)

@@ -49,7 +49,7 @@ logger = get_logger(__name__)
 
 #: The number of connections that the slots share.
 CONNECTION_COUNT = 4
-#: Seconds for which the event loop may be blocked before ``celery strategies alive`` fails.
+#: Seconds for which the event loop may be blocked before the health probe fails.
 STUCK_AFTER = 60
 
 TraceFuture: TypeAlias = Future[TraceResult | None]

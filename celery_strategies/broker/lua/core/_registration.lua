@@ -89,7 +89,6 @@ end
 function registration.register(worker_id, request)
   local info = cjson.decode(request.encoded_info)
   call('HSET', keys.worker(worker_id), 'info', request.encoded_info, 'keep_succeeded', info.keep_succeeded)
-  call('SADD', keys.worker_ids(info.name), worker_id)
   if info.slots > 0 then -- The probe of `doctor` has none, and must change nothing.
     call('SET', keys.layout, constants.LAYOUT_VERSION)
     call('SET', keys.epoch, clock.now_us, 'NX')

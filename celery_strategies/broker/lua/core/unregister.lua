@@ -136,7 +136,6 @@ end
 
 local function remove_worker()
   call('UNLINK', worker_key, keys.broadcast_number(worker_id))
-  call('SREM', keys.worker_ids(info.name or ''), worker_id)
   call('ZREM', keys.workers, worker_id)
   if call('EXISTS', keys.workers) == 0 then
     call('DEL', keys.clock, keys.revision)

@@ -1,0 +1,66 @@
+"""Answer ``celery-strategies-health`` on a Unix socket. Nothing is stored, so no answer outlives its worker."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from celery_strategies.errors import invalid_setting
+from celery_strategies.ipc.shared import SharedState
+from celery_strategies.system import get_process_state
+from celery_strategies_plugins.health import ask
+
+
+def open_health_socket(path: str) -> int:
+    """Listen on a path, in place of a dead worker, and return the descriptor for this worker's sidecars.
+
+    Raises:
+        ImproperlyConfigured: Another worker answers there, or the socket cannot be created.
+    """
+    try:
+        if Path(path).is_socket():
+            if not ask(path).startswith("dead"):
+                rule = "is in use by another worker. Give each its own, for example with %n"
+                raise invalid_setting("--health-socket", path, rule)
+            Path(path).unlink()
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(str(Path(path)))  # An empty string would not be refused.
+            listener.listen()
+            return listener.detach()
+    except OSError as error:
+        rule = f"must be a short path that is free, in a writable directory ({error.strerror or error})"
+        raise invalid_setting("--health-socket", path, rule) from error
+
+
+def describe_health(state: SharedState) -> str:
+    """Return a worker's state, and the reason unless it is ready. A restart helps only if it is dead or frozen."""
+    worker, info = state.table.worker, state.info
+    if os.getppid() != info.pid:
+        return "dead: the main process has exited"
+    if get_process_state(info.pid) == "T":
+        return "frozen: the main process is suspended"
+    if worker.is_stuck:
+        return "frozen: the event loop is blocked. The worker's log names the task"
+    if not worker.heartbeat_at or time.monotonic() > worker.heartbeat_at + info.stale_after:
+        return "not ready: Redis has accepted no recent heartbeat"
+    if not state.table.is_ready():
+        return "not ready: no slot has started. If this persists, check the worker's log"
+    return "ready"
+
+
+def answer_probes(state: SharedState, fd: int) -> None:
+    """Answer in a thread, because the sidecar's loop may be waiting for Redis. The thread sleeps between probes."""
+    listener = socket.socket(fileno=fd)
+    listener.setblocking(True)  # A green worker has created it as non-blocking.
+
+    def serve() -> None:
+        while True:
+            # The probe may have given up.
+            with suppress(ConnectionError), listener.accept()[0] as connection:
+                connection.sendall(describe_health(state).encode())
+
+    threading.Thread(target=serve, name="Health", daemon=True).start()
