@@ -31,6 +31,7 @@ from celery_strategies.cli.options import (
     combine,
     force_option,
     format_example,
+    get_app_option,
     json_option,
     max_rows_option,
     pass_client,
@@ -249,6 +250,7 @@ def retry(client: Client, start_over: bool, **options: Any) -> None:
 
     A job that has called checkpoint() resumes from its saved state, unless its task has a limit of 1.
     """
+    _require_app(client)
     question = "Retry {} from the start?" if start_over else "Retry {}?"
     operation = partial(client.retry, start_over=start_over)
     _run(operation, question, "retried", **options)
@@ -286,6 +288,7 @@ def cancel(client: Client, terminate: bool, **options: Any) -> None:
 
     A running job stops at its next checkpoint. A job that never calls checkpoint() runs on, unless it is terminated.
     """
+    _require_app(client)
     operation = partial(client.cancel, terminate=terminate)
     question = "Cancel {}" + (", and terminate those that run" if terminate else "")
     _run(operation, f"{question}? This cannot be undone.", "cancelled", **options)
@@ -296,6 +299,14 @@ def cancel(client: Client, terminate: bool, **options: Any) -> None:
 def delete(client: Client, **options: Any) -> None:
     """Delete jobs, including finished ones. Running jobs stay."""
     _run(client.delete, "Delete {}? This cannot be undone.", "deleted", **options)
+
+
+def _require_app(client: Client) -> None:
+    """Refuse to work with a bare broker URL. Celery's default app would seem to have no result backend to tell."""
+    if client.app.main == "default" and not (get_app_option() or client.app.conf.result_backend):
+        raise StrategiesError(
+            "this command must tell the result backend, or callers and chords would keep waiting: add -A"
+        )
 
 
 def _run(

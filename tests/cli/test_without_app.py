@@ -1,0 +1,88 @@
+"""What ``celery -b URL strategies`` can do without the app, as docs/reference/commands.md says."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+
+import pytest
+
+from celery_strategies import Client
+from tests.support.worker import PYTHONPATH
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def run(redis, tmp_path) -> Callable[..., str]:
+    """Run a command in an empty directory, and return its output. *options* are Celery's."""
+
+    def run(line: str, exit_code: int = 0, options: str = "") -> str:
+        result = subprocess.run(
+            f"{sys.executable} -m celery -b {redis.url} {options} strategies {line}".split(),
+            cwd=tmp_path,
+            env={**os.environ, "PYTHONPATH": PYTHONPATH},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            check=False,
+            text=True,
+        )
+        assert result.returncode == exit_code, result.stdout
+        return result.stdout
+
+    return run
+
+
+def test_queues_are_read_and_controlled(run, send, make_worker, redis):
+    worker = make_worker(strategies_fair_share=True)
+    send("a", tenant="acme")
+    worker.step()
+    send("b", tenant="acme", task_id="waiting")
+    send("c", tenant="acme")
+    assert json.loads(run("status --json"))["queues"]["jobs"]["waiting"] == 2
+    run("tasks")
+    assert "acme" in run("tenants --queue jobs")
+    assert "waiting" in run("jobs list")
+    run("pause --task work")
+    run("resume --task work")
+    run("pause --queue jobs")
+    assert "paused" in run("explain waiting")
+    run("resume --queue jobs")
+    run("weight --queue jobs --tenant acme --to 2")
+    run("limit --queue jobs --tenant acme --to 1")
+    assert "acme" in run("limits")
+    run("retention")
+    assert "resume" in run("audit-log")
+    assert run("repair") == "Nothing to repair.\n"
+    worker.step()
+    worker.stop()
+    assert "Stock workers can now see all jobs of jobs" in run("rollback")
+    assert redis.client.llen("jobs") == 1
+
+
+def test_a_task_that_redis_does_not_know_is_refused(run):
+    assert "unknown task work" in run("pause --task work", 1)
+
+
+@pytest.mark.parametrize("operation", ["cancel", "retry"])
+def test_an_operation_that_must_tell_the_result_backend_is_refused(run, app, send, operation):
+    send("a", task_id="waiting")
+    assert "add -A" in run(f"jobs {operation} waiting --force", 1)
+    assert Client(app).get_snapshot().queues["jobs"].counts.backlog == 1
+
+
+def test_doctor_takes_celerys_defaults_for_the_settings(run, make_worker):
+    make_worker(strategies_limits={"queues": {"jobs": {"rate": "3/s"}}})
+    assert "different strategies_limits" in run("doctor")
+
+
+def test_transport_options_come_from_a_configuration_module(run, app, send, tmp_path):
+    app.conf.broker_transport_options = options = {"global_keyprefix": "shop:"}
+    send("a")
+    assert "jobs" not in json.loads(run("status --json"))["queues"]
+    (tmp_path / "broker.py").write_text(f"broker_transport_options = {options}")
+    status = json.loads(run("status --json", options="--config broker"))
+    assert status["queues"]["jobs"]["waiting"] == 1
