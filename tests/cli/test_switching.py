@@ -1,4 +1,4 @@
-"""Recording stock workers, the first worker of ours, and the last."""
+"""Recording stock workers, and handing their queues back to them."""
 
 from __future__ import annotations
 

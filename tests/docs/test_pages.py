@@ -68,7 +68,7 @@ def test_page_installs_all_that_its_examples_need(
 def test_inline_and_reference_commands_run(app, start_worker, send, log, command):
     """Server commands are covered by console blocks, and ``record`` by tests/cli."""
     app.conf.strategies_fair_share = True
-    worker = start_worker("reports,exports,celery")
+    worker = start_worker("reports,exports,celery,trial")
     send("long", "reports", "work", 60, tenant="acme", task_id="TASK_ID")
     log.wait(1)
     example = re.compile(r"celery -A proj strategies (?!exporter|web|record)([^[]+)")
