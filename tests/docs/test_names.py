@@ -83,7 +83,7 @@ def test_mentioned_commands_and_options_exist(page: Path, monkeypatch: pytest.Mo
         for command in (celery, strategies)
         for name in command.list_commands(click.Context(command))
     ]
-    commands += jobs.commands.values()
+    commands += [celery, *jobs.commands.values()]
     known = {"--help"}.union(*(get_options(command) for command in commands if command))
     for line in extract_code(page):
         words = (
