@@ -39,7 +39,7 @@ def resolve_command(words: list[str]) -> tuple[click.Command, list[str]]:
         if (
             isinstance(command, click.Group)
             and not word.startswith("-")
-            and words[index - 1] != "-A"
+            and words[index - 1] not in ("-A", "-b")
         ):
             found = command.get_command(click.Context(command), word)
             assert found, f"there is no command {word}"
@@ -83,7 +83,7 @@ def test_mentioned_commands_and_options_exist(page: Path, monkeypatch: pytest.Mo
         for command in (celery, strategies)
         for name in command.list_commands(click.Context(command))
     ]
-    commands += jobs.commands.values()
+    commands += [celery, *jobs.commands.values()]
     known = {"--help"}.union(*(get_options(command) for command in commands if command))
     for line in extract_code(page):
         words = (
