@@ -200,17 +200,15 @@ class Broker:
             pool = channel.client.connection_pool
             options = get_bare_options(pool)
             raw: AbstractConnection
-            if prefer_resp3:
-                raw = pool.connection_class(
-                    **{**options, "protocol": 3, "parser_class": upstream.PUSH_PARSER}
-                )
+            if prefer_resp3 and upstream.RESP3_OPTIONS:
+                raw = pool.connection_class(**{**options, **upstream.RESP3_OPTIONS})
                 try:
                     raw.connect()
                     return raw
                 except (ResponseError, AuthenticationError):
                     # Redis asks for a password before it refuses HELLO.
                     raw.disconnect()
-            raw = pool.connection_class(**{**options, "protocol": 2})
+            raw = pool.connection_class(**{**options, **upstream.RESP2_OPTIONS})
             raw.connect()
             return raw
 

@@ -51,7 +51,7 @@ class MarkerConnection:
         try:
             self._raw = broker.connect(timeout, prefer_resp3=True)
             #: False if RESP3 or tracking is refused, as by some proxies.
-            self.can_watch = self._raw.protocol == 3 and self._enable_tracking()
+            self.can_watch = upstream.uses_resp3(self._raw) and self._enable_tracking()
         except Exception as error:  # Also from a credential provider.
             raise ConnectionLost(str(error)) from error
 

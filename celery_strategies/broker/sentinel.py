@@ -22,6 +22,7 @@ from kombu.utils.encoding import bytes_to_str
 
 from celery_strategies.broker.connect import Broker, get_bare_options
 from celery_strategies.broker.events import EventBuffer
+from celery_strategies.broker.upstream import RESP2_OPTIONS
 
 logger = logging.getLogger(__name__)
 
@@ -99,7 +100,13 @@ class FailoverWatcher:
         """Pause the writes to a primary during its failover. If it has been replaced, disconnect its clients."""
         pool = self._create_pool()
         # The replica is promoted in about 0.2 s, so the handshake selects no database and negotiates nothing.
-        params = {**get_bare_options(pool), "host": old[0], "port": old[1], "db": 0, "protocol": 2}
+        params = {
+            **get_bare_options(pool),
+            "host": old[0],
+            "port": old[1],
+            "db": 0,
+            **RESP2_OPTIONS,
+        }
         del params["connection_pool"]  # It would look up the current primary.
         uses_tls = issubclass(pool.connection_class, redis.SSLConnection)
         connection = (redis.SSLConnection if uses_tls else redis.Connection)(**params)

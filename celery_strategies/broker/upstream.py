@@ -5,12 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import redis
 from kombu import Connection
-from redis._parsers import _RESP3Parser
 from redis.connection import AbstractConnection
 
-#: redis-py's parser in pure Python. Before redis-py 6.4, the hiredis parser mistakes a push message for a reply.
-PUSH_PARSER = _RESP3Parser
+#: The options of a connection for each protocol. redis-py 4 knows only RESP2.
+RESP2_OPTIONS: dict[str, Any] = {}
+RESP3_OPTIONS: dict[str, Any] = {}
+if redis.VERSION >= (5,):
+    from redis._parsers import _RESP3Parser
+
+    RESP2_OPTIONS = {"protocol": 2}
+    # The parser in pure Python. Before redis-py 6.4, the hiredis parser mistakes a push message for a reply.
+    RESP3_OPTIONS = {"protocol": 3, "parser_class": _RESP3Parser}
+
+
+def uses_resp3(connection: AbstractConnection) -> bool:
+    """Return whether a connection can receive push messages."""
+    return getattr(connection, "protocol", 2) == 3
 
 
 def get_fileno(connection: AbstractConnection) -> int:
@@ -29,7 +41,7 @@ def has_buffered_data(connection: AbstractConnection) -> bool:
 def set_invalidation_handler(
     connection: AbstractConnection, handler: Callable[[object], None]
 ) -> None:
-    """Call *handler* for each ``CLIENT TRACKING`` invalidation that a connection with ``PUSH_PARSER`` reads."""
+    """Call *handler* for each ``CLIENT TRACKING`` invalidation that a connection with ``RESP3_OPTIONS`` reads."""
     parser = vars(connection)["_parser"]
     # The first name is that of redis-py 5.0.
     (getattr(parser, "set_push_handler", None) or parser.set_invalidation_push_handler)(handler)
@@ -38,7 +50,7 @@ def set_invalidation_handler(
 def read_reply_or_push(connection: AbstractConnection) -> Any:
     """Return the next reply, which may be an error. If a push message comes first, only pass that to its handler."""
     parser = vars(connection)["_parser"]
-    return parser.read_response(**({"push_request": True} if connection.protocol == 3 else {}))
+    return parser.read_response(**({"push_request": True} if uses_resp3(connection) else {}))
 
 
 def open_offline_channel(connection: Connection, client: object) -> Any:

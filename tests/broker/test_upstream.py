@@ -8,16 +8,17 @@ import select
 import kombu
 import pytest
 from redis import Connection
-from redis.connection import DefaultParser
 
 from celery_strategies.broker import upstream
 from celery_strategies.broker.events import EventBuffer
 from tests.support.redis_server import free_port
 
 
-@pytest.mark.parametrize("parser", [DefaultParser, upstream.PUSH_PARSER], ids=["default", "python"])
-def test_the_socket_and_the_parsers_buffer_are_accessible(redis, parser):
-    connection = Connection(port=redis.port, protocol=2, parser_class=parser)
+@pytest.mark.parametrize(
+    "options", [upstream.RESP2_OPTIONS, upstream.RESP3_OPTIONS], ids=["default", "python"]
+)
+def test_the_socket_and_the_parsers_buffer_are_accessible(redis, options):
+    connection = Connection(port=redis.port, **options)
     connection.connect()
     connection.send_packed_command([b"SET key 1\r\nEXISTS key\r\n"])
     assert select.select([upstream.get_fileno(connection)], [], [], 5)[0]
@@ -28,8 +29,9 @@ def test_the_socket_and_the_parsers_buffer_are_accessible(redis, parser):
     connection.disconnect()
 
 
+@pytest.mark.skipif(not upstream.RESP3_OPTIONS, reason="redis-py 4 has no RESP3")
 def test_invalidations_reach_their_handler(redis):
-    connection = Connection(port=redis.port, protocol=3, parser_class=upstream.PUSH_PARSER)
+    connection = Connection(port=redis.port, **upstream.RESP3_OPTIONS)
     invalidations = []
     connection.connect()
     upstream.set_invalidation_handler(connection, invalidations.append)

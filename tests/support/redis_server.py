@@ -10,10 +10,10 @@ import socket
 import tempfile
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import redis
 
+from celery_strategies.broker.upstream import RESP2_OPTIONS
 from celery_strategies.testing.server import ServerProcess
 
 #: Below the kernel's ephemeral range, where any outgoing connection could take the port of a restarting server. So are
@@ -52,14 +52,21 @@ class RedisServer(ServerProcess):
         self.port = free_port()
         self.url = f"redis://127.0.0.1:{self.port}/0"
         # redis-py 8.0 and 8.1 do not fall back to RESP2 if HELLO is disabled.
-        protocol: dict[str, Any] = {"protocol": 2} if "HELLO" in options else {}
+        protocol = RESP2_OPTIONS if "HELLO" in options else {}
         client = redis.Redis(port=self.port, decode_responses=True, **protocol)
+        program = os.environ.get("REDIS_SERVER", "redis-server")
+        storage = (
+            "--save",
+            "",
+            "--appendfsync",
+            "always",
+            *(("--appendonly", "yes") if keep else ()),
+        )
         command = [
-            os.environ.get("REDIS_SERVER", "redis-server"),
+            program,
             *options,  # A Sentinel's configuration file must be the first argument.
             *("--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(folder)),
-            *("--save", "", "--appendfsync", "always"),
-            *(("--appendonly", "yes") if keep else ()),
+            *(("--workers", "2") if program == "kvrocks" else storage),
         ]
         super().__init__(folder, command, ("127.0.0.1", self.port), client)
 
