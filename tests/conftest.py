@@ -18,6 +18,7 @@ from click.testing import CliRunner
 from kombu import pools
 
 from celery_strategies import checks
+from celery_strategies.admin.checks import doctor
 from celery_strategies.cli import strategies
 from celery_strategies.publishing import validation
 from tests.support.clock import Clock
@@ -86,6 +87,12 @@ def get_parameters(item: pytest.Function) -> dict[str, Any]:
 def ignore_persistence(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tests' servers keep nothing on disk, which every run of the checks would report."""
     monkeypatch.delitem(checks.registry.CHECKS, checks.server.check_persistence)
+
+
+@pytest.fixture(autouse=True)
+def ignore_versions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With the older packages of the tox matrix, every run of ``doctor`` would recommend upgrades."""
+    monkeypatch.setattr(doctor, "check_versions", list)
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,13 @@ from kombu import Connection, Queue
 from kombu.exceptions import OperationalError
 from kombu.transport.redis import Channel, SentinelTransport
 from redis.connection import AbstractConnection
-from redis.exceptions import AuthenticationError, ClusterCrossSlotError, MovedError, ResponseError
+from redis.exceptions import (
+    AuthenticationError,
+    ClusterCrossSlotError,
+    ClusterDownError,
+    MovedError,
+    ResponseError,
+)
 
 from celery_strategies.broker import upstream
 from celery_strategies.broker.connection import ConnectFailed, RedisConnection
@@ -25,6 +31,10 @@ from celery_strategies.settings import Settings
 REPLY_TIMEOUT = 5
 #: The internal transport option for ``Store.event_prefix``.
 EVENT_PREFIX_OPTION = "_event_prefix"
+#: How the node of a cluster refuses keys. Before version 6, redis-py has the classes only in its cluster client.
+CLUSTER_ERRORS = (ClusterCrossSlotError, ClusterDownError, MovedError)
+CLUSTER_CODES = ("CROSSSLOT", "CLUSTERDOWN", "MOVED")
+IS_CLUSTER = "the server is a cluster, so broker_url must start with redis-cluster:// or, for TLS, rediss-cluster://"
 
 
 def validate_broker(connection: Connection) -> None:
@@ -61,8 +71,8 @@ def validate_server(store: Store) -> None:
     """Check that one script can reach all keys, and that this release knows their layout.
 
     Raises:
-        ImproperlyConfigured: The URL's scheme does not match the kind of server, an option of a cluster is invalid, or
-            a newer release has changed the layout.
+        ImproperlyConfigured: The URL's scheme does not match the kind of server, an option of a cluster is invalid,
+            redis-py is too old for Kombu, or a newer release has changed the layout.
         ConnectionLost: Redis is unreachable.
     """
     try:
@@ -70,13 +80,17 @@ def validate_server(store: Store) -> None:
     except ConnectFailed as error:
         if isinstance(error.__cause__, ImproperlyConfigured):
             raise error.__cause__ from None
+        if "not allowed in cluster mode" in str(error):  # The URL names a database.
+            raise ImproperlyConfigured(IS_CLUSTER) from None
+        if "requires redis-py" in str(error):
+            hint = "Install a newer redis-py or, if your app does not allow that, an older Celery and Kombu"
+            raise ImproperlyConfigured(f"Kombu's {error}. {hint}") from None
         raise
-    # redis-py 5 has these classes only in its cluster client.
-    if isinstance(reply, (ClusterCrossSlotError, MovedError)) or str(reply).startswith(
-        ("CROSSSLOT", "MOVED")
-    ):
+    if type(reply) in CLUSTER_ERRORS or str(reply).startswith(CLUSTER_CODES):
+        raise ImproperlyConfigured(IS_CLUSTER)
+    if "unknown command" in str(reply) and "sentinel" in str(store.connection.pipeline(("ROLE",))):
         raise ImproperlyConfigured(
-            "the server is a cluster, so broker_url must start with redis-cluster:// or, for TLS, rediss-cluster://"
+            "the server is a Sentinel, so broker_url must start with sentinel://"
         )
     validate_layout(store)
 

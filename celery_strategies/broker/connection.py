@@ -229,4 +229,6 @@ def is_out_of_memory(error: ResponseError) -> bool:
 def is_read_only(error: BaseException | None) -> bool:
     """Return whether a server has refused a write because it is a replica, as a primary is after a failover."""
     # The error for a function is spelled without the space.
-    return isinstance(error, ResponseError) and bool(re.search("read ?only replica", str(error)))
+    return isinstance(error, ResponseError) and bool(
+        re.search("read ?only (replica|slave)", str(error))
+    )

@@ -19,6 +19,7 @@ from celery_strategies.broker.models import (
 TEMPLATES = {
     # Never exists. See ``_FIRST_WRITE`` in ``scripts.py``.
     "nothing": "nothing",
+    "probe": "probe",
     "queues": "queues",
     "workers": "workers",
     "running": "running",

@@ -3,4 +3,4 @@
 from __future__ import annotations
 
 from celery_strategies.checks import app, server  # They register their checks.
-from celery_strategies.checks.registry import Finding, register, run
+from celery_strategies.checks.registry import Finding, register, remove_silenced, run

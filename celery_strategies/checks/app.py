@@ -64,7 +64,7 @@ def check_settings(
     for queue in app.amqp.queues.values():
         if queue.expires or "x-expires" in (queue.queue_arguments or {}):
             message = f"queue {queue.name} expires, but its scheduled, throttled and classified jobs do not"
-            yield Finding.warning("compatibility", message, "give the jobs an `expires` option")
+            yield Finding.warning("queue expiry", message, "give the jobs an `expires` option")
 
 
 @register("app")
@@ -89,7 +89,7 @@ def check_code(app: Celery, settings: Settings, _: object) -> Iterator[Finding]:
         if has_custom_strategy(task):
             message = f"task {task.name} has its own Strategy and needs a stock worker. Its jobs stay queued for one"
             yield Finding.warning(
-                "compatibility", message, "route it to a queue that only stock workers consume"
+                "custom strategy", message, "route it to a queue that only stock workers consume"
             )
         if (
             settings.pool in ("gevent", "eventlet")
@@ -101,19 +101,19 @@ def check_code(app: Celery, settings: Settings, _: object) -> Iterator[Finding]:
                 "ORM then fail in synchronous tasks"
             )
             yield Finding.warning(
-                "compatibility", message, "route async def tasks to a worker with another pool"
+                "event loop", message, "route async def tasks to a worker with another pool"
             )
     if settings.pool == "prefork":
         for name in SLOT_SIGNALS:
             if getattr(signals, name).receivers:
                 message = f"receivers of {name} run in the child that has fetched the job, not in the main process"
                 yield Finding.warning(
-                    "compatibility", message, "keep no state in the main process for them"
+                    "signals", message, "keep no state in the main process for them"
                 )
     # By name, because apps import this module with the admin API: see selection.py.
     consumer_class = symbol_by_name(app.conf.worker_consumer)
     if consumer_class is not symbol_by_name("celery.worker.consumer:Consumer"):
         message = f"slots call the message hooks of {consumer_class.__name__}, without having called its __init__"
         yield Finding.warning(
-            "compatibility", message, "use no instance attributes of your own in those hooks"
+            "consumer class", message, "use no instance attributes of your own in those hooks"
         )

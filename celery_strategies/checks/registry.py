@@ -18,7 +18,11 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal, TypeVar
 
+from celery_strategies.settings import CheckName, Settings
+
 Scope = Literal["app", "server", "stock", "jobs", "workers", "fleet", "probe"]
+#: The last two cannot be silenced: workers would not start, and the other checks may not have run.
+Kind = CheckName | Literal["broker", "settings"]
 Check = Callable[..., Iterable["Finding"]]
 CheckT = TypeVar("CheckT", bound=Check)
 
@@ -30,7 +34,7 @@ class Finding:
     """A problem that a check found, and a hint on how to fix it."""
 
     #: The kind of problem, such as ``memory`` or ``starvation``.
-    check: str
+    check: Kind
     message: str
     hint: str
     #: True if jobs could be lost or cannot run; False for a warning.
@@ -39,9 +43,14 @@ class Finding:
     target: Mapping[str, str | None] = field(default_factory=dict, hash=False)
 
     @classmethod
-    def warning(cls, check: str, message: str, hint: str, **target: str | None) -> Finding:
+    def warning(cls, check: Kind, message: str, hint: str, **target: str | None) -> Finding:
         """Return a finding that is not an error."""
         return cls(check, message, hint, is_error=False, target=target)
+
+
+def remove_silenced(findings: Iterable[Finding], settings: Settings) -> list[Finding]:
+    """Return the findings that ``strategies_silenced_checks`` does not name."""
+    return [each for each in findings if each.check not in settings.silenced_checks]
 
 
 def register(scope: Scope) -> Callable[[CheckT], CheckT]:

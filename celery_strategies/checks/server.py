@@ -32,22 +32,22 @@ OUT_OF_MEMORY = Finding(
 
 @register("server")
 def check_server(store: Store) -> Iterator[Finding]:
-    """Check the server's version, role, eviction policy, disk and memory."""
+    """Check the server's role, eviction policy, disk and memory."""
     if not (info := diagnostics.get_server_info(store)):
-        message = "cannot check the version, role, eviction policy, disk and connections, because Redis refuses INFO"
+        message = "cannot check the role, eviction policy, disk and connections, because Redis refuses INFO"
         hint = "allow INFO, or make sure that maxmemory-policy is noeviction"
         yield Finding.warning("server", message, hint)
         return
-    if tuple(map(int, (version := info["redis_version"]).split(".")[:2])) < (6, 2):
-        yield Finding("server", f"Redis {version} is too old", "upgrade to Redis 6.2 or later")
     if info.get("role") == "slave":
         primary = f"{info.get('master_host')}:{info.get('master_port')}"
-        yield Finding("server", "this Redis is a replica", f"use its primary, {primary}")
-    if (policy := info.get("maxmemory_policy", "unknown")) != "noeviction":
+        yield Finding("replica", "this Redis is a replica", f"use its primary, {primary}")
+    # Kvrocks keeps its data on disk, and has no policy.
+    policy = info.get("maxmemory_policy", "noeviction" if "kvrocks_version" in info else "unknown")
+    if policy != "noeviction":
         eviction = EVICTIONS.get(policy.partition("-")[0], "may evict jobs")
         message = f"maxmemory-policy is {policy}: a full Redis {eviction}"
         loses_jobs = info.get("maxmemory") != "0" and policy.startswith("allkeys")
-        yield Finding("memory", message, "set it to noeviction", is_error=loses_jobs)
+        yield Finding("eviction", message, "set it to noeviction", is_error=loses_jobs)
     if "err" in (info.get("rdb_last_bgsave_status"), info.get("aof_last_write_status")):
         yield Finding("disk", "Redis cannot write to disk", "free disk space; see the Redis log")
     if get_memory_share(info) > 1:

@@ -29,7 +29,7 @@ from celery_strategies.cli.output import (
     show_progress,
 )
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.settings import Settings, load_settings
+from celery_strategies.settings import Settings, load_settings, read_settings
 from celery_strategies.simulation.replay import compare_disciplines, read_log
 
 #: Exit code of ``alive`` for a dead worker. Click uses 1 for errors and 2 for wrong usage.
@@ -44,13 +44,18 @@ def doctor(context: CLIContext, as_json: bool) -> None:
 
     Exits with 1 if jobs could be lost or cannot run.
     """
-    findings = run_checks(context.app)
+    found = run_checks(context.app, include_silenced=True)
+    silenced = read_settings(context.app.conf)[0].silenced_checks
+    findings = [each for each in found if each.check not in silenced]
     if as_json:
         print_json(findings)
     else:
         print_findings(findings)
         if not findings:
             click.echo("No problems found.")
+    if count := len(found) - len(findings):
+        summary = f"{format_count(count, 'finding')} silenced by strategies_silenced_checks."
+        click.echo(summary, err=as_json)
     if any(finding.is_error for finding in findings):
         raise SystemExit(1)
 

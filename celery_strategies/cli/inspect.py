@@ -28,6 +28,7 @@ from celery_strategies.admin.snapshot import COUNTED_STATES, Activity, Partition
 from celery_strategies.cli.options import json_option, max_rows_option, pass_client
 from celery_strategies.cli.output import Cell, print_findings, print_json, print_table
 from celery_strategies.errors import truncate_line
+from celery_strategies.settings import read_settings
 
 #: How many tasks ``status`` lists, apart from paused ones.
 MAX_STATUS_TASKS = 10
@@ -55,7 +56,8 @@ def status(client: Client, watch: bool, as_json: bool) -> None:
             _print_partitions(snapshot)
             _print_active_tasks(snapshot)
             _print_workers(snapshot)
-            print_findings(check_jobs(snapshot))
+            silenced = read_settings(client.app.conf)[0].silenced_checks
+            print_findings([each for each in check_jobs(snapshot) if each.check not in silenced])
         if not watch:
             break
         time.sleep(1)

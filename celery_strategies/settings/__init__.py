@@ -10,6 +10,7 @@ from celery_strategies.settings.models import (
     DEFAULT_PRIORITY_STEPS,
     MIN_HEARTBEAT_INTERVAL,
     POOLS,
+    CheckName,
     LimitRule,
     LimitSettings,
     Settings,

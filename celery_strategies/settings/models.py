@@ -83,6 +83,15 @@ class LimitRule(NamedTuple):
         return max(1, math.floor(slots * self.percent / 100 + ROUNDING_TOLERANCE))
 
 
+#: The kinds of findings that can be silenced.
+CheckName = Literal[
+    "back-off", "compatibility", "connections", "consumer class", "consumers", "crowding", "custom strategy",
+    "dead worker", "disk", "event loop", "eviction", "failed jobs", "fair share", "keys", "limits", "memory",
+    "order", "partitions", "paused", "persistence", "polling", "priorities", "queue expiry", "quota", "replica",
+    "retries", "server", "signals", "starvation", "stock workers", "stopped", "tasks", "versions",
+]  # fmt: skip
+
+
 @dataclass(frozen=True)
 class LimitSettings:
     """The parsed value of ``strategies_limits``.
@@ -151,6 +160,7 @@ class Settings:
         group_key: The group resolver.
         group_key_header: Header that holds the group.
         strict: Whether producers raise on invalid values instead of logging them.
+        silenced_checks: The kinds of findings that are not shown.
         placement: Not a setting. A starting worker derives it from its queues and the broker.
         without_fair_share: Not a setting, but a worker's option.
     """
@@ -185,6 +195,7 @@ class Settings:
     group_key: Callable[[Any], object] | None = None
     group_key_header: str = "group_key"
     strict: bool = False
+    silenced_checks: tuple[CheckName, ...] = ()
     placement: WorkerPlacement = field(default_factory=WorkerPlacement)
     without_fair_share: bool = False
 

@@ -11,7 +11,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, get_args
 from uuid import UUID
 
 from celery.app.task import Context
@@ -23,6 +23,7 @@ from celery_strategies.settings.models import (
     MAX_PRIORITY_LEVELS,
     MIN_HEARTBEAT_INTERVAL,
     POOLS,
+    CheckName,
     LimitRule,
     LimitSettings,
 )
@@ -199,6 +200,16 @@ def _validate_queue_names(setting: str, value: object) -> tuple[str, ...]:
     return tuple(_validate_entry_name(setting, queue, "queue") for queue in value)
 
 
+def _validate_check_names(setting: str, value: object) -> tuple[str, ...]:
+    """Require a collection of the names that ``doctor`` prints before its findings."""
+    if not isinstance(value, (list, tuple, set, frozenset)):
+        raise invalid_setting(setting, value, "must be a list of names of checks")
+    for name in value:
+        if name not in (known := get_args(CheckName)):
+            raise invalid_setting(setting, name, f"each name must be one of {', '.join(known)}")
+    return tuple(value)
+
+
 def _validate_integer_per_queue(
     setting: str, value: Any, minimum: int, maximum: int
 ) -> dict[str, int]:
@@ -334,4 +345,5 @@ VALIDATORS: dict[str, Validator] = {
     "group_key": _resolve_callable,
     "group_key_header": _validate_header_name,
     "strict": _validate_boolean,
+    "silenced_checks": _validate_check_names,
 }

@@ -12,6 +12,7 @@ from celery.worker.consumer import Consumer
 from celery_strategies import checks
 from celery_strategies.checks.server import poll_stock_workers
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
+from celery_strategies.settings import Settings
 from celery_strategies.worker import upstream
 
 logger = get_logger(__name__)
@@ -32,7 +33,8 @@ class ChecksStep(bootsteps.StartStopStep):
     def start(self, consumer: Consumer) -> None:
         """Log the problems of the app and of the server."""
         if not self.has_started:
-            _log([*self.app_findings, *checks.run("server", consumer.pool.context.store)])
+            context = consumer.pool.context
+            _log([*self.app_findings, *checks.run("server", context.store)], context.settings)
             self.has_started = True
 
     def _poll(self, consumer: Consumer) -> None:
@@ -46,9 +48,13 @@ class ChecksStep(bootsteps.StartStopStep):
             and context.settings.partition in (None, DEFAULT_PARTITION)
         ):
             self.has_polled = True
-            Thread(target=lambda: _log(checks.run("stock", queues, poll)), daemon=True).start()
+            check = partial(checks.run, "stock", queues, poll)
+            Thread(target=lambda: _log(check(), context.settings), daemon=True).start()
 
 
-def _log(findings: list[checks.Finding]) -> None:
-    for each in findings:
+def _log(findings: list[checks.Finding], settings: Settings) -> None:
+    shown = checks.remove_silenced(findings, settings)
+    for each in shown:
         logger.warning("System check (%s): %s. Hint: %s", each.check, each.message, each.hint)
+    if count := len(findings) - len(shown):
+        logger.info("System checks: %d silenced by strategies_silenced_checks", count)

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import json
-from types import SimpleNamespace
 
-import celery
-import kombu
 import pytest
 
 from celery_strategies.admin import run_checks
-from celery_strategies.admin.checks import versions
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.operations import diagnostics
 
@@ -132,7 +128,7 @@ def test_an_eviction_policy_that_drops_queues_is_an_error(doctor, redis):
     redis.client.config_set("maxmemory-policy", "allkeys-lru")
     redis.client.config_set("maxmemory", "1gb")
     try:
-        assert doctor() == {"memory": "maxmemory-policy is allkeys-lru: a full Redis evicts jobs"}
+        assert doctor() == {"eviction": "maxmemory-policy is allkeys-lru: a full Redis evicts jobs"}
     finally:
         redis.client.config_set("maxmemory", "0")
         redis.client.config_set("maxmemory-policy", "noeviction")
@@ -142,7 +138,7 @@ def test_missing_acl_permissions_are_reported(doctor, redis, app):
     permissions = {"keys": ["*"], "channels": ["*"], "commands": ["+@all", "-ltrim"]}
     redis.client.acl_setuser("weak", enabled=True, passwords=["+pw"], **permissions)
     app.conf.broker_url = redis.url.replace("//", "//weak:pw@")
-    assert doctor()["permissions"].startswith("Redis refused a command that workers need")
+    assert doctor()["broker"].startswith("the server refuses LTRIM, which workers need")
     redis.client.acl_deluser("weak")
 
 
@@ -206,28 +202,6 @@ def test_a_missing_rollback_is_reported(doctor, send, log, make_worker, start_wo
     assert doctor() == {"consumers": "only stock workers consume jobs, and they cannot see 1 job"}
     command("rollback --queue jobs")
     assert doctor(exit_code=0) == {}
-
-
-@pytest.mark.parametrize(
-    ("pin", "expected"),
-    [
-        ("celery>=5.3", ["upgrade to celery 5.5", "upgrade to celery 5.7"]),
-        ("celery==5.4.*", []),
-        ("Celery[redis]~=5.5.2", ["upgrade to celery 5.5"]),
-        ("kombu<5.7", ["upgrade to celery 5.5"]),
-        ('celery<5; extra == "old"', ["upgrade to celery 5.5", "upgrade to celery 5.7"]),
-        ("celery (((", ["upgrade to celery 5.5", "upgrade to celery 5.7"]),
-    ],
-)
-def test_no_version_is_recommended_that_an_installed_package_forbids(monkeypatch, pin, expected):
-    installed = [
-        SimpleNamespace(name="shop", requires=[pin]),
-        SimpleNamespace(name="celery", requires=["kombu<5.5"]),
-    ]
-    monkeypatch.setattr(versions.metadata, "distributions", lambda: installed)
-    for package in (celery, kombu):
-        monkeypatch.setattr(package, "VERSION", (5, 4, 0))
-    assert [finding.hint for finding in versions.check_versions()] == expected
 
 
 @pytest.mark.parametrize(("max_clients", "is_reported"), [(50, True), (100, False)])

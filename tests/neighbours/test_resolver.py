@@ -9,8 +9,11 @@ import pytest
 
 from tests.support.worker import ROOT
 
-#: From requirements/base.txt of Superset.
-SUPERSET_PINS = "celery==5.5.2 kombu==5.5.3 billiard==4.2.1 redis==5.3.1 click==8.2.1 rich==13.9.4"
+#: From requirements/base.txt of Superset 6.0 and 6.1, which differ in redis-py.
+SUPERSET_PINS = (
+    "celery==5.5.2 kombu==5.5.3 billiard==4.2.1 click==8.2.1 rich==13.9.4 flask==2.3.3 werkzeug==3.1.3 "
+    "greenlet==3.1.1 packaging==25.0"
+)
 
 
 def resolve(*requirements):
@@ -35,7 +38,8 @@ def resolve(*requirements):
     [
         # The lower bounds keep the resolver from settling for an old release without Celery.
         pytest.param("apache-superset>=6", id="Superset"),
-        pytest.param(f"apache-superset>=6 {SUPERSET_PINS}", id="Superset with its own pins"),
+        pytest.param(f"apache-superset==6.0.0 redis==4.6.0 {SUPERSET_PINS}", id="Superset 6.0"),
+        pytest.param(f"apache-superset==6.1.0 redis==5.3.1 {SUPERSET_PINS}", id="Superset 6.1"),
         pytest.param("pretix>=2026.1", id="pretix"),
         pytest.param("apache-airflow[celery]>=3", id="Airflow"),
         pytest.param("celery==5.4.0 kombu==5.3.7 billiard==4.2.0 redis==5.0.1", id="Celery 5.4"),
@@ -46,4 +50,5 @@ def test_the_package_resolves_beside_an_application_without_changing_a_version(r
     assert any(pin.startswith("celery==") for pin in alone)
 
     package = f"celery-strategies @ {ROOT.as_uri()}"
-    assert resolve(*alone, package) >= {*alone, package}
+    with_extras = package.replace(" @", "[asyncio,eventlet,gevent,metrics,web] @")
+    assert resolve(*alone, with_extras) >= {*alone, package}

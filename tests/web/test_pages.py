@@ -200,7 +200,7 @@ def test_the_overview_shows_what_doctor_finds(app, start_redis, build_client, co
     app.conf.worker_lost_wait = 60
     command("pause --task late")
     findings, text = json.loads(command("doctor --json")), build_client().read()
-    assert [each["check"] for each in findings] == ["paused", "memory", "compatibility"]
+    assert [each["check"] for each in findings] == ["paused", "eviction", "compatibility"]
     assert "Needs attention 3 items" in text
     assert all("{check} {message} {hint}".format(**each) in text for each in findings)
 

@@ -11,6 +11,7 @@ from celery.worker.consumer import Consumer
 from kombu import Queue
 
 from celery_strategies import checks
+from celery_strategies.admin.checks import doctor, versions
 from celery_strategies.settings import Settings
 from tests.support.project import make_app
 
@@ -71,6 +72,7 @@ def test_receivers_that_move_to_a_child_process_are_reported(app, request):
 def test_doctor_lists_differences_and_recommends_newer_versions(app, command, monkeypatch):
     app.conf.worker_lost_wait = 60
     monkeypatch.setattr(celery, "VERSION", (5, 4, 0))
+    monkeypatch.setattr(doctor, "check_versions", versions.check_versions)
     findings = [
         (finding["check"], finding["hint"]) for finding in json.loads(command("doctor --json"))
     ]

@@ -20,13 +20,15 @@ from celery_strategies.admin.formatting import build_command, format_count
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.snapshot import Queue, Snapshot
-from celery_strategies.broker.connection import OutOfMemoryError, ResponseError
+from celery_strategies.broker.connection import ResponseError, is_out_of_memory
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.operations import diagnostics
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.pool import MAX_POOL_SIZE
+from celery_strategies.broker.probe import UnsupportedServer, validate_scripts
 from celery_strategies.broker.queues import build_queue_options
-from celery_strategies.checks.registry import Finding, Scope, register, run
+from celery_strategies.broker.refusals import describe_refusal
+from celery_strategies.checks.registry import Finding, Scope, register, remove_silenced, run
 from celery_strategies.checks.server import (
     OUT_OF_MEMORY,
     Poll,
@@ -54,16 +56,17 @@ FULL_SHARE = 0.95
 POLL_INTERVAL = 60
 
 
-def run_checks(app: Celery) -> list[Finding]:
+def run_checks(app: Celery, *, include_silenced: bool = False) -> list[Finding]:
     """Check an app's settings, its Redis server and its queues.
 
     Args:
         app: The Celery app.
+        include_silenced: Whether to ignore ``strategies_silenced_checks``.
 
     Returns:
         The problems, errors first. An unusable broker is a finding, not an exception.
     """
-    return Checker(app).run()
+    return Checker(app).run(include_silenced=include_silenced)
 
 
 class Checker:
@@ -75,21 +78,26 @@ class Checker:
         self._stock_workers: dict[str, set[str]] = {}
         self._next_poll = 0.0
 
-    def run(self, snapshot: Snapshot | None = None) -> list[Finding]:
+    def run(
+        self, snapshot: Snapshot | None = None, *, include_silenced: bool = False
+    ) -> list[Finding]:
         """Return the problems, errors first. Without a snapshot, take one, and also run the probes."""
         of_app, found = self._app_findings, list[Finding]()
         try:
             with connect(self.app) as store:
                 # One by one, because an earlier finding may explain why a later check fails.
                 found.extend(self._check_broker(store, snapshot))
+        except UnsupportedServer as error:
+            found.append(Finding("broker", error.problem, error.hint))
         except (StrategiesError, ImproperlyConfigured) as error:
             is_crowded = "max number of clients" in str(error)
             hint = MAX_CLIENTS_HINT if is_crowded else "check broker_url and the server"
             found.append(Finding("broker", str(error), hint))
+        found += of_app
+        if not include_silenced:
+            found = remove_silenced(found, self.settings)
         # What concerns a queue, a tenant or a task is more urgent than a lasting matter of configuration.
-        return sorted(
-            dict.fromkeys(found + of_app), key=lambda each: (not each.is_error, not each.target)
-        )
+        return sorted(dict.fromkeys(found), key=lambda each: (not each.is_error, not each.target))
 
     @cached_property
     def _app_findings(self) -> list[Finding]:
@@ -149,6 +157,26 @@ def _check_workers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> lis
 
 
 @register("probe")
+def _check_commands(store: PartitionStore) -> Iterator[Finding]:
+    """Raise UnsupportedServer unless Redis accepts the commands that workers use. The other checks need them too."""
+    validate_scripts(store)
+    try:
+        diagnostics.probe_worker_commands(store)
+    except ResponseError as error:
+        if is_out_of_memory(error):
+            yield OUT_OF_MEMORY
+        elif reason := describe_refusal(error):
+            yield Finding("broker", f"{reason}: {error}", "check broker_url and the server")
+        else:
+            raise UnsupportedServer("a command", str(error)) from None
+    try:
+        diagnostics.probe_client_tracking(store)
+    except ResponseError as error:
+        hint = "allow HELLO, CLIENT TRACKING and BZPOPMIN if the server has them, or silence this check"
+        yield Finding.warning("polling", f"idle workers must poll: {error}", hint)
+
+
+@register("probe")
 def _check_keys(store: PartitionStore) -> Iterator[Finding]:
     """Report the jobs that no index lists."""
     for problem in repair_store(store, dry_run=True):
@@ -204,23 +232,6 @@ def _estimate_backlogs(store: PartitionStore, queue: Queue) -> Counter[str]:
             if tenant := summary.get_tenant(queue.options.tenant_header):
                 tenants[tenant] += step
     return tenants
-
-
-@register("probe")
-def _check_permissions(store: PartitionStore) -> Iterator[Finding]:
-    """Check that Redis accepts the commands that workers use."""
-    try:
-        diagnostics.probe_worker_commands(store)
-    except OutOfMemoryError:
-        yield OUT_OF_MEMORY
-    except ResponseError as error:
-        hint = "allow all commands for the user in broker_url; ACL LOG shows what was denied"
-        yield Finding("permissions", f"Redis refused a command that workers need: {error}", hint)
-    try:
-        diagnostics.probe_client_tracking(store)
-    except ResponseError as error:
-        message = f"idle workers must poll: {error}"
-        yield Finding.warning("permissions", message, "allow HELLO, CLIENT TRACKING and BZPOPMIN")
 
 
 @register("workers")

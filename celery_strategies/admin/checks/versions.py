@@ -1,4 +1,4 @@
-"""Recommend upgrades of Celery and Kombu, unless an installed package forbids them."""
+"""Name the known bugs of Celery, Kombu and redis-py, with an upgrade if the other packages allow one."""
 
 from __future__ import annotations
 
@@ -9,47 +9,80 @@ from importlib import metadata
 import celery
 import kombu
 from packaging.requirements import InvalidRequirement, Requirement
+from packaging.utils import canonicalize_name
 
+from celery_strategies.broker.upstream import RESP3_OPTIONS
 from celery_strategies.checks.registry import Finding
 
-#: The package, the first version without the bug, and the bug. Stock workers have these bugs too.
+#: The package, the first version without the bug, the bug, and a way around it. Stock workers have these bugs too.
 KNOWN_BUGS = (
     (
         celery,
         (5, 5),
         "has no soft shutdown, and can stop answering remote control after a reconnect",
+        "stop workers with SIGTERM, and restart one that does not answer",
     ),
-    (kombu, (5, 7), "does not notice a silent remote control connection, so revokes can be missed"),
+    (
+        kombu,
+        (5, 7),
+        "does not notice a silent remote control connection, so revokes can be missed",
+        "use `celery strategies jobs cancel` in place of revoke",
+    ),
 )
-#: Each release of Celery requires the Kombu of the same minor version, so the two are upgraded together.
-PACKAGES = ("celery", "kombu")
+#: What each upgrade brings along. Kombu checks the version of redis-py only when it connects.
+UPGRADES = {
+    "celery 5.5": "celery~=5.5.0 kombu~=5.5.0 billiard>=4.2.1",
+    "celery 5.7": (
+        "celery~=5.7.0 kombu~=5.7.0 billiard>=4.3.2 amqp>=5.4.2 redis>=6.1 click>=8.3.1 python-dateutil==2.9.0.post0"
+    ),
+    "redis-py 5": "redis~=5.0",
+}
 
 
 def check_versions() -> Iterator[Finding]:
-    """Yield an upgrade for each bug of the installed versions that affects workers, if the pins allow it."""
-    for package, fixed_in, problem in KNOWN_BUGS:
-        version = ".".join(map(str, fixed_in))
-        if package.VERSION[:2] < fixed_in and all(_allows(pin, version) for pin in _find_pins()):
-            yield Finding.warning(
-                "versions",
-                f"{package.__name__} {package.__version__} {problem}",
-                f"upgrade to celery {version}",
-            )
+    """Yield a warning for each bug of the installed versions that affects workers."""
+    for package, fixed_in, problem, workaround in KNOWN_BUGS:
+        if package.VERSION[:2] < fixed_in:
+            version = ".".join(map(str, fixed_in))
+            message = f"{package.__name__} {package.__version__} {problem}"
+            yield Finding.warning("versions", message, _advise(f"celery {version}", workaround))
+    if not RESP3_OPTIONS:
+        hint = _advise("redis-py 5", "a higher strategies_polling_interval sends fewer commands")
+        yield Finding.warning("polling", "idle workers must poll: redis-py 4 has no RESP3", hint)
 
 
-def _find_pins() -> Iterator[Requirement]:
-    """Yield what the other installed packages require of Celery and Kombu, leaving out their extras."""
+def _advise(upgrade: str, workaround: str) -> str:
+    """Recommend an upgrade, or else name the package that forbids it."""
+    needs = {need.name: need for need in map(Requirement, UPGRADES[upgrade].split())}
+    for owner, pin in _find_pins():
+        need = needs.get(canonicalize_name(pin.name))
+        if need and owner not in needs and not _overlap(need, pin):
+            return f"{workaround}. The fix needs {need}, but {owner} requires {pin.name}{pin.specifier}"
+    return f"upgrade to {upgrade}"
+
+
+def _find_pins() -> Iterator[tuple[str, Requirement]]:
+    """Yield the requirements of each installed package. Those of an extra count if another package asks for it."""
+    pins: list[tuple[str, Requirement]] = []
     for distribution in metadata.distributions():
-        if distribution.name in PACKAGES:
-            continue
         for line in distribution.requires or ():
             with suppress(InvalidRequirement):
-                pin = Requirement(line)
-                applies = pin.marker is None or pin.marker.evaluate({"extra": ""})
-                if pin.name.lower() in PACKAGES and applies:
-                    yield pin
+                pins.append((canonicalize_name(distribution.name), Requirement(line)))
+    extras: dict[str, set[str]] = {}
+    for _, pin in pins:
+        if _applies(pin, set()):
+            extras.setdefault(canonicalize_name(pin.name), set()).update(pin.extras)
+    return ((owner, pin) for owner, pin in pins if _applies(pin, extras.get(owner, set())))
 
 
-def _allows(pin: Requirement, minor_version: str) -> bool:
-    """Return whether a requirement allows some release of a minor version, such as ``5.5``."""
-    return any(f"{minor_version}.{patch}" in pin.specifier for patch in range(30))
+def _applies(pin: Requirement, extras: set[str]) -> bool:
+    """Return whether a requirement holds on this platform, with these extras."""
+    return not pin.marker or any(pin.marker.evaluate({"extra": each}) for each in {"", *extras})
+
+
+def _overlap(first: Requirement, second: Requirement) -> bool:
+    """Return whether some version meets both requirements. If one does, then so does one at or just above a bound."""
+    both = first.specifier & second.specifier
+    bounds = [each.version.removesuffix(".*") for each in both]
+    above = [f"{each}.1" for each in bounds if each.replace(".", "").isdigit()]
+    return any(each in both for each in bounds + above)
