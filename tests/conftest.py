@@ -120,7 +120,7 @@ def redis(request: pytest.FixtureRequest, session_redis: RedisServer) -> Iterato
         server.client.delete(LOG)
     else:
         server = session_redis
-        server.client.flushall()
+        server.flush()
     yield server
     # Kombu's pools are global and keyed by URL, so the next test would inherit connections that this one broke.
     pools.reset()

@@ -62,7 +62,7 @@ REDIS_ERRORS = (ConnectionLost, ResponseError)
 
 def _name_wrong_key(error: ResponseError, command: Command) -> None:
     """Add the key to a WRONGTYPE error, unless the command is a script. Redis does not name it."""
-    if str(error).startswith("WRONGTYPE") and command[0] not in ("EVAL", "EVALSHA", "FCALL"):
+    if "WRONGTYPE" in str(error) and command[0] not in ("EVAL", "EVALSHA", "FCALL"):
         error.args = (f"WRONGTYPE the key {command[1]!s} has the wrong type: rename or delete it",)
 
 

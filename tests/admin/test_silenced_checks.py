@@ -35,10 +35,10 @@ def test_silencing_the_eviction_policy_does_not_hide_a_full_server(app, start_re
 def test_status_and_the_dashboard_leave_out_silenced_findings(app, command, build_client):
     command("pause --task late")
     assert "WARN  paused" in command("status")
-    assert "Needs attention" in build_client().read()
+    assert "Resume" in build_client().read()
     app.conf.strategies_silenced_checks = ["paused"]
     assert "WARN  paused" not in command("status")
-    assert "Needs attention" not in build_client().read()
+    assert "Resume" not in build_client().read()
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import itertools
 import os
+import shutil
 import signal
 import socket
 import tempfile
@@ -19,6 +20,9 @@ from celery_strategies.testing.server import ServerProcess
 #: Below the kernel's ephemeral range, where any outgoing connection could take the port of a restarting server. So are
 #: the cluster bus ports, which are 10,000 higher.
 PORTS = range(12_000, 22_000)
+
+PROGRAM = os.environ.get("REDIS_SERVER", "redis-server")
+IS_KVROCKS = PROGRAM == "kvrocks"
 
 _candidates = itertools.cycle(PORTS)
 #: A process reserves port N by locking byte N of this file. The kernel releases the locks when the process exits.
@@ -54,7 +58,6 @@ class RedisServer(ServerProcess):
         # redis-py 8.0 and 8.1 do not fall back to RESP2 if HELLO is disabled.
         protocol = RESP2_OPTIONS if "HELLO" in options else {}
         client = redis.Redis(port=self.port, decode_responses=True, **protocol)
-        program = os.environ.get("REDIS_SERVER", "redis-server")
         storage = (
             "--save",
             "",
@@ -63,12 +66,21 @@ class RedisServer(ServerProcess):
             *(("--appendonly", "yes") if keep else ()),
         )
         command = [
-            program,
+            PROGRAM,
             *options,  # A Sentinel's configuration file must be the first argument.
             *("--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(folder)),
-            *(("--workers", "2") if program == "kvrocks" else storage),
+            *(("--workers", "2") if IS_KVROCKS else storage),
         ]
         super().__init__(folder, command, ("127.0.0.1", self.port), client)
+
+    def flush(self) -> None:
+        """Delete all keys. Each flush would make Kvrocks slower, so it starts again without its files."""
+        if IS_KVROCKS:
+            self.stop(signal.SIGKILL)
+            shutil.rmtree(self.folder / "db")
+            self.start()
+        else:
+            self.client.flushall()
 
     def restart(self, signum: int = signal.SIGTERM) -> None:
         """Stop the server with a signal and start it again on the same port."""

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 
 import pytest
 
 from celery_strategies.broker.probe import UnsupportedServer
 from celery_strategies.broker.scripts import LUA_DIRECTORY, read_source
+from tests.support.redis_server import IS_KVROCKS
 from tests.support.waiting import wait_until
 
-IS_KVROCKS = os.environ.get("REDIS_SERVER") == "kvrocks"
 needs_kvrocks = pytest.mark.skipif(not IS_KVROCKS, reason="run by `tox -e kvrocks`")
 needs_redis = pytest.mark.skipif(IS_KVROCKS, reason="uses the options of redis-server")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import math
 import time
 from functools import partial
@@ -9,6 +10,7 @@ from functools import partial
 import gevent
 from celery.concurrency.gevent import Timer
 from celery.exceptions import TimeLimitExceeded
+from gevent.resolver.blocking import Resolver
 
 from celery_strategies.execution.delivery import Trace, TraceResult
 from celery_strategies.execution.failures import capture_exception
@@ -69,3 +71,13 @@ class GeventPool(GreenPool):
     delivery_class = GeventDelivery
     Timer = Timer
     spawn_n = staticmethod(gevent.spawn_raw)
+
+    def on_start(self) -> None:
+        """Start the slots, and make sure that the process can exit."""
+        atexit.register(_resolve_without_threads)
+        super().on_start()
+
+
+def _resolve_without_threads() -> None:
+    """Stop using gevent's threads, which die at exit. An ``AsyncResult`` that is collected then may still connect."""
+    gevent.get_hub().resolver = Resolver()
