@@ -16,6 +16,7 @@ from celery import Celery
 from celery.backends.redis import RedisBackend
 from click.testing import CliRunner
 from kombu import pools
+from redis import Redis
 
 from celery_strategies import checks
 from celery_strategies.admin.checks import doctor
@@ -24,7 +25,7 @@ from celery_strategies.publishing import validation
 from tests.support.clock import Clock
 from tests.support.in_process import InProcessWorker
 from tests.support.project import LOG, make_app
-from tests.support.redis_server import RedisServer
+from tests.support.redis_server import IS_KVROCKS, RedisServer
 from tests.support.scheduling import Scheduling, sort_longest_first
 from tests.support.waiting import wait_until
 from tests.support.worker import Worker
@@ -95,6 +96,13 @@ def ignore_versions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "check_versions", list)
 
 
+@pytest.fixture(autouse=IS_KVROCKS)
+def skip_at_config(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Kvrocks has neither the settings of Redis nor a way to reset its statistics."""
+    for name in ("config_set", "config_resetstat"):
+        monkeypatch.setattr(Redis, name, lambda *_: pytest.skip("needs the CONFIG of Redis"))
+
+
 @pytest.fixture(autouse=True)
 def reset_log_throttle() -> None:
     """Keep a producer's error in one test from suppressing the same log line in the next."""
@@ -132,6 +140,8 @@ def start_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[.
     servers = []
 
     def start(*options: str, keep: bool = True) -> RedisServer:
+        if IS_KVROCKS and options and not options[0].startswith("--lua"):
+            pytest.skip("needs an option of redis-server")
         servers.append(RedisServer(tmp_path_factory.mktemp("redis"), *options, keep=keep))
         return servers[-1]
 

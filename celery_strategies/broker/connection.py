@@ -16,7 +16,7 @@ from typing import Any, Protocol, TypeAlias
 from hiredis import pack_command
 from redis.connection import AbstractConnection as AbstractConnection
 from redis.exceptions import ConnectionError as RedisConnectionError
-from redis.exceptions import OutOfMemoryError as OutOfMemoryError
+from redis.exceptions import OutOfMemoryError
 from redis.exceptions import ResponseError as ResponseError
 
 Argument: TypeAlias = str | bytes | int | float

@@ -34,7 +34,8 @@ def _convert_concurrency(text: str) -> int | str:
     try:
         return text if "%" in text else int(text)
     except ValueError:
-        raise ValueError(f"{text!r} is neither an integer nor a percentage such as 75%") from None
+        message = f"{text!r} is neither an integer nor a percentage such as 75%"
+        raise click.BadParameter(message) from None
 
 
 @click.command(epilog=format_example("pause --queue reports --tenant acme --for 10m"))

@@ -145,7 +145,7 @@ def test_a_page_says_what_it_leaves_out(jobs, publish):
 
 def test_unusual_ids_and_names_are_found(app, find, publish, redis):
     task_id = uuid4()
-    app.send_task("work", task_id=task_id)
+    app.send_task("work", task_id=task_id, ignore_result=True)
     publish("é/1", "tâche[1]")
     app.conf.strategies_fair_share = True
     app.send_task("work", headers={"fair_key": 10**400})

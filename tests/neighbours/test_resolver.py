@@ -42,7 +42,7 @@ def resolve(*requirements):
         pytest.param(f"apache-superset==6.1.0 redis==5.3.1 {SUPERSET_PINS}", id="Superset 6.1"),
         pytest.param("pretix>=2026.1", id="pretix"),
         pytest.param("apache-airflow[celery]>=3", id="Airflow"),
-        pytest.param("celery==5.4.0 kombu==5.3.7 billiard==4.2.0 redis==5.0.1", id="Celery 5.4"),
+        pytest.param("celery==5.3.6 kombu==5.3.4 billiard==4.2.0 redis==4.6.0", id="Celery 5.3"),
     ],
 )
 def test_the_package_resolves_beside_an_application_without_changing_a_version(requirements):

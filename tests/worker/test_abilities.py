@@ -13,7 +13,6 @@ from tests.support.redis_server import IS_KVROCKS
 from tests.support.waiting import wait_until
 
 needs_kvrocks = pytest.mark.skipif(not IS_KVROCKS, reason="run by `tox -e kvrocks`")
-needs_redis = pytest.mark.skipif(IS_KVROCKS, reason="uses the options of redis-server")
 
 
 def deny(*rules):
@@ -26,7 +25,7 @@ def remove(*commands):
 
 #: The server's options, and what the refusal says.
 REFUSED = [
-    pytest.param(options, texts, id=name, marks=needs_kvrocks if "strict" in name else needs_redis)
+    pytest.param(options, texts, id=name, marks=needs_kvrocks if "strict" in name else ())
     for name, (options, *texts) in {
         "ACL without EVAL": (deny("-eval"), "our Lua scripts", "ACL LOG"),
         "ACL without EVALSHA": (deny("-evalsha"), "our Lua scripts", "ACL LOG"),
@@ -62,13 +61,11 @@ def test_the_worker_and_doctor_say_why_a_server_is_refused(
     assert_refused(start_worker, command, *texts)
 
 
-@needs_redis
 def test_a_database_of_a_cluster_is_refused(app, start_redis, start_worker, command):
     app.conf.broker_url = start_redis("--cluster-enabled", "yes").url.removesuffix("0") + "1"
     assert_refused(start_worker, command, "redis-cluster://")
 
 
-@needs_redis
 def test_a_sentinel_with_the_url_of_a_server_is_refused(
     app, start_redis, start_worker, command, tmp_path
 ):
@@ -77,7 +74,6 @@ def test_a_sentinel_with_the_url_of_a_server_is_refused(
     assert_refused(start_worker, command, "sentinel://")
 
 
-@needs_redis
 def test_a_server_that_starts_after_the_worker_is_refused_too(app, start_redis, start_worker):
     server = start_redis(*remove("GETDEL"))
     server.stop()
@@ -91,9 +87,9 @@ def test_a_server_that_starts_after_the_worker_is_refused_too(app, start_redis, 
 @pytest.mark.parametrize(
     ("options", "warnings"),
     [
-        pytest.param(deny("-info"), ["server"], id="no INFO", marks=needs_redis),
-        pytest.param(deny("-client"), ["polling"], id="no CLIENT", marks=needs_redis),
-        pytest.param(deny("-bzpopmin"), ["polling"], id="no BZPOPMIN", marks=needs_redis),
+        pytest.param(deny("-info"), ["server"], id="no INFO"),
+        pytest.param(deny("-client"), ["polling"], id="no CLIENT"),
+        pytest.param(deny("-bzpopmin"), ["polling"], id="no BZPOPMIN"),
         pytest.param((), ["polling"], id="Kvrocks", marks=needs_kvrocks),
     ],
 )

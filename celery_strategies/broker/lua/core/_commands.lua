@@ -27,12 +27,12 @@ function commands.call(command, key, ...)
   if type(reply) ~= 'table' or not reply.err then
     return reply
   end
-  if reply.err:find('WRONGTYPE', 1, true) or command == 'INCR' and reply.err:find('not an integer', 1, true) then
+  if reply.err:find('WRONGTYPE', 1, true) or command == 'INCR' and reply.err:find('integer', 1, true) then
     local new_name = keys.foreign_value(key:sub(#ARGV[1] + #constants.KEY_ROOT + 1))
     redis.call('RENAME', key, new_name)
     commands.increment_revision() -- The workers restore what they had stored in the key.
     commands.report('The key ' .. key .. ' had the wrong type, and was renamed to ' .. new_name)
-  elseif command == 'HINCRBY' and reply.err:find('not an integer', 1, true) then
+  elseif command == 'HINCRBY' and reply.err:find('integer', 1, true) then
     redis.call('HDEL', key, (...))
     commands.report('The key ' .. key .. ' had an invalid counter, which was reset')
   end
