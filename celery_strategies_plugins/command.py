@@ -29,7 +29,7 @@ SETTINGS = {
     *("lost_job_grace", "unknown_task_grace", "time_slice", "fair_share", "fair_share_by"),
     *("fair_key_header", "fair_weight_header", "fair_concurrency_header", "event_fair_share"),
     *("limits", "group_mode", "group_key", "group_key_header", "strict", "sentinel_pause"),
-    "keep_succeeded",
+    *("keep_succeeded", "silenced_checks"),
 }
 SCHEMES = {"valkey", "valkeys", "redis-cluster", "rediss-cluster", "valkey-cluster"}
 URL_SETTINGS = ("broker_read_url", "broker_write_url", "broker_transport", "result_backend")
