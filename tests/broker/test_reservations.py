@@ -227,7 +227,7 @@ def test_a_server_that_refuses_to_write_changes_nothing(fleet: Fleet) -> None:
             lambda: fleet.store.unregister("worker"),
         ]
         for call in calls:
-            with pytest.raises(ResponseError, match="read only (replica|slave)"):
+            with pytest.raises(ResponseError, match=r"read only (replica|slave)"):
                 call()
         assert dump() == before
     finally:
