@@ -117,8 +117,9 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
   elseif key:sub(-7) == ':marker' then
     markers[key] = redis.call('ZRANGE', key, 0, -1)
   elseif key:sub(-6):find('%Aplans') then
-    for _, tenant in ipairs(redis.call('HKEYS', key)) do
-      headers[tenant] = redis.call('HGET', key, tenant)
+    local entries = redis.call('HGETALL', key) -- HKEYS of Kvrocks returns nil for an empty field.
+    for i = 1, #entries, 2 do
+      headers[entries[i]] = entries[i + 1]
     end
   elseif key:find(':unique:', 1, true) then
     local id, token, ref = unpack(redis.call('HMGET', key, 'id', 'token', 'ref'))
