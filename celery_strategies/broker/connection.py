@@ -16,7 +16,7 @@ from typing import Any, Protocol, TypeAlias
 from hiredis import pack_command
 from redis.connection import AbstractConnection as AbstractConnection
 from redis.exceptions import ConnectionError as RedisConnectionError
-from redis.exceptions import OutOfMemoryError as OutOfMemoryError
+from redis.exceptions import OutOfMemoryError
 from redis.exceptions import ResponseError as ResponseError
 
 Argument: TypeAlias = str | bytes | int | float
@@ -62,7 +62,7 @@ REDIS_ERRORS = (ConnectionLost, ResponseError)
 
 def _name_wrong_key(error: ResponseError, command: Command) -> None:
     """Add the key to a WRONGTYPE error, unless the command is a script. Redis does not name it."""
-    if str(error).startswith("WRONGTYPE") and command[0] not in ("EVAL", "EVALSHA", "FCALL"):
+    if "WRONGTYPE" in str(error) and command[0] not in ("EVAL", "EVALSHA", "FCALL"):
         error.args = (f"WRONGTYPE the key {command[1]!s} has the wrong type: rename or delete it",)
 
 
@@ -234,4 +234,6 @@ def is_out_of_memory(error: ResponseError) -> bool:
 def is_read_only(error: BaseException | None) -> bool:
     """Return whether a server has refused a write because it is a replica, as a primary is after a failover."""
     # The error for a function is spelled without the space.
-    return isinstance(error, ResponseError) and bool(re.search("read ?only replica", str(error)))
+    return isinstance(error, ResponseError) and bool(
+        re.search("read ?only (replica|slave)", str(error))
+    )
