@@ -7,6 +7,7 @@ from threading import Thread
 
 from celery import bootsteps
 from celery.utils.log import get_logger
+from celery.worker import state
 from celery.worker.consumer import Consumer
 
 from celery_strategies import checks
@@ -17,6 +18,9 @@ from celery_strategies.worker import upstream
 
 logger = get_logger(__name__)
 
+#: How long a shutdown waits for the poll of stock workers, which usually takes one or two seconds.
+POLL_SECONDS = 5
+
 
 class ChecksStep(bootsteps.StartStopStep):
     """A consumer bootstep that runs, once, the checks that need no snapshot of all queues."""
@@ -24,7 +28,8 @@ class ChecksStep(bootsteps.StartStopStep):
     requires = ("celery.worker.consumer:Tasks",)
     #: Found before the pool has overridden some settings.
     app_findings: list[checks.Finding]
-    has_started = has_polled = False
+    has_started = False
+    _poller: Thread | None = None
 
     def create(self, consumer: Consumer) -> None:
         """Look for stock workers once the worker knows its queues."""
@@ -44,12 +49,17 @@ class ChecksStep(bootsteps.StartStopStep):
         queues = [queue.name for queue, options in context.queues.items() if options.tenant_header]
         if (
             queues
-            and not self.has_polled
+            and self._poller is None
             and context.settings.partition in (None, DEFAULT_PARTITION)
         ):
-            self.has_polled = True
             check = partial(checks.run, "stock", queues, poll)
-            Thread(target=lambda: _log(check(), context.settings), daemon=True).start()
+            self._poller = Thread(target=lambda: _log(check(), context.settings), daemon=True)
+            self._poller.start()
+
+    def shutdown(self, consumer: Consumer) -> None:
+        """Let the poll end, unless the shutdown is cold. Its reply queue would otherwise stay in Redis for good."""
+        if self._poller is not None and state.should_terminate is None:
+            self._poller.join(POLL_SECONDS)
 
 
 def _log(findings: list[checks.Finding], settings: Settings) -> None:
