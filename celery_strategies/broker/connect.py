@@ -10,13 +10,7 @@ from kombu import Connection, Queue
 from kombu.exceptions import OperationalError
 from kombu.transport.redis import Channel, SentinelTransport
 from redis.connection import AbstractConnection
-from redis.exceptions import (
-    AuthenticationError,
-    ClusterCrossSlotError,
-    ClusterDownError,
-    MovedError,
-    ResponseError,
-)
+from redis.exceptions import ClusterCrossSlotError, ClusterDownError, MovedError
 
 from celery_strategies.broker import upstream
 from celery_strategies.broker.connection import ConnectFailed, RedisConnection
@@ -208,21 +202,12 @@ class Broker:
         store.event_prefix = (server.transport_options or {}).get(EVENT_PREFIX_OPTION)
         return store
 
-    def connect(self, timeout: float, *, prefer_resp3: bool = False) -> AbstractConnection:
+    def connect(self, timeout: float) -> AbstractConnection:
         """Open a redis-py connection with Kombu's address, credentials and certificates."""
         with self.open_channel(timeout) as channel:
             pool = channel.client.connection_pool
             options = get_bare_options(pool)
-            raw: AbstractConnection
-            if prefer_resp3 and upstream.RESP3_OPTIONS:
-                raw = pool.connection_class(**{**options, **upstream.RESP3_OPTIONS})
-                try:
-                    raw.connect()
-                    return raw
-                except (ResponseError, AuthenticationError):
-                    # Redis asks for a password before it refuses HELLO.
-                    raw.disconnect()
-            raw = pool.connection_class(**{**options, **upstream.RESP2_OPTIONS})
+            raw: AbstractConnection = pool.connection_class(**{**options, **upstream.RESP2_OPTIONS})
             raw.connect()
             return raw
 

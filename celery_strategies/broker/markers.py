@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import ssl
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
+
+import hiredis
 
 from celery_strategies.broker import upstream
 from celery_strategies.broker.connect import Broker
@@ -21,12 +25,15 @@ from celery_strategies.broker.models import Marker, QueueSpec
 
 #: Seconds for which one ``BZPOPMIN`` blocks. The next one puts the worker at the end of the line.
 BLOCK_SECONDS = 30
+#: In bytes.
+READ_SIZE = 4096
 
 
 class MarkerConnection:
     """Pop markers with ``BZPOPMIN``, and watch Kombu's lists with ``CLIENT TRACKING``.
 
     Only the constructor, which connects, waits for Redis. It and the methods raise ConnectionLost for any failure.
+    The replies are parsed here, because each release of redis-py treats push messages differently, and 4 has none.
 
     Args:
         broker: The worker's broker.
@@ -50,11 +57,12 @@ class MarkerConnection:
         self._callbacks: deque[Callable[[Reply], object]] = deque()
         self._deadline = 0.0
         self._received: list[tuple[QueueSpec, Marker]] = []
-        self._push_count = 0
+        self._parser = hiredis.Reader(replyError=ResponseError)
         try:
-            self._raw = broker.connect(timeout, prefer_resp3=True)
+            self._raw = broker.connect(timeout)
+            self._socket = upstream.get_socket(self._raw)
             #: False if RESP3 or tracking is refused, as by some proxies.
-            self.can_watch = upstream.uses_resp3(self._raw) and self._enable_tracking()
+            self.can_watch = self._enable_tracking()
         except Exception as error:  # Also from a credential provider.
             raise ConnectionLost(str(error)) from error
 
@@ -65,7 +73,7 @@ class MarkerConnection:
 
     def fileno(self) -> int:
         """Return the descriptor that becomes readable when :meth:`receive` has something to read."""
-        return upstream.get_fileno(self._raw)
+        return self._socket.fileno()
 
     def start_waiting(self, watch: QueueSpec | None = None) -> None:
         """Join the line for the next marker. In the same round trip, begin to watch the queue of the last one."""
@@ -86,11 +94,13 @@ class MarkerConnection:
     def receive(self) -> list[tuple[QueueSpec, Marker]]:
         """Return the markers that have arrived. A message in a watched queue counts as ``Marker.JOB``."""
         try:
-            while self._raw.can_read(0):
-                push_count, reply = self._push_count, upstream.read_reply_or_push(self._raw)
+            self._read_available()
+            while (reply := self._parser.gets()) is not False:
                 if isinstance(reply, ResponseError):
                     raise reply
-                if push_count == self._push_count:
+                if isinstance(reply, list) and reply[:1] == [b"invalidate"]:
+                    self._on_invalidation(reply[1])
+                else:
                     self._callbacks.popleft()(reply)
         except Exception as error:
             raise ConnectionLost(str(error)) from error
@@ -104,13 +114,28 @@ class MarkerConnection:
         self._raw.disconnect()
 
     def _enable_tracking(self) -> bool:
-        upstream.set_invalidation_handler(self._raw, self._on_invalidation)
-        self._raw.send_command("CLIENT", "TRACKING", "ON")
-        try:
-            self._raw.read_response()
-        except ResponseError:
-            return False
+        """Switch to RESP3, which has push messages, and ask for those. Return False if Redis refuses either."""
+        for command in (("HELLO", 3), ("CLIENT", "TRACKING", "ON")):
+            self._raw.send_packed_command([pack_commands([command])], check_health=False)
+            while (reply := self._parser.gets()) is False:
+                self._read()
+            if isinstance(reply, ResponseError):
+                return False
         return True
+
+    def _read(self) -> None:
+        """Pass the next bytes from the socket to the parser."""
+        if not (data := self._socket.recv(READ_SIZE)):
+            raise ConnectionError("closed by the server")
+        self._parser.feed(data)
+
+    def _read_available(self) -> None:
+        """Pass all bytes that have arrived to the parser, without waiting."""
+        self._socket.settimeout(0)
+        with suppress(BlockingIOError, ssl.SSLWantReadError):
+            while True:
+                self._read()
+        self._socket.settimeout(self._timeout)
 
     def _on_marker(self, reply: Reply) -> None:
         if reply:  # Otherwise the time has run out.
@@ -127,10 +152,9 @@ class MarkerConnection:
             self.watched.remove(queue)
             self._received.append((queue, Marker.JOB))
 
-    def _on_invalidation(self, push: Reply) -> None:
+    def _on_invalidation(self, keys: list[bytes] | None) -> None:
         """Handle a change of keys that this connection has read. After a flush, Redis names no keys."""
-        self._push_count += 1
-        for key in push[1] or self._lists:
+        for key in keys or self._lists:
             if key in self._counters:  # The worker that pops the new marker takes over.
                 self.watched.discard(self._counters[key])
             else:

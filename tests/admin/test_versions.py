@@ -15,8 +15,7 @@ from celery_strategies.admin.checks import versions
 
 @pytest.fixture
 def get_hints(monkeypatch):
-    """Return the hints for Celery 5.4 and redis-py 4, beside packages with these requirements."""
-    monkeypatch.setattr(versions, "RESP3_OPTIONS", {})
+    """Return the hints for Celery 5.4, beside packages with these requirements."""
     for package in (celery, kombu):
         monkeypatch.setattr(package, "VERSION", (5, 4, 0))
 
@@ -34,25 +33,25 @@ def get_hints(monkeypatch):
 @pytest.mark.parametrize(
     ("pin", "upgrades"),
     [
-        ("celery>=5.3", "celery 5.5, celery 5.7, redis-py 5"),
-        ("celery>5.5.2", "celery 5.5, celery 5.7, redis-py 5"),
-        ("celery==5.4.*", "redis-py 5"),
-        ("Celery[redis]~=5.5.2", "celery 5.5, redis-py 5"),
-        ("kombu<5.7", "celery 5.5, redis-py 5"),
-        ("redis<6.0,>=4.6", "celery 5.5, redis-py 5"),
+        ("celery>=5.3", "celery 5.5, celery 5.7"),
+        ("celery>5.5.2", "celery 5.5, celery 5.7"),
+        ("celery==5.4.*", ""),
+        ("Celery[redis]~=5.5.2", "celery 5.5"),
+        ("kombu<5.7", "celery 5.5"),
+        ("redis<6.0,>=4.6", "celery 5.5"),
         ("redis<5.0,>=4.6.0", "celery 5.5"),
-        ("click<8.2", "celery 5.5, redis-py 5"),
-        ("python_dateutil==2.8.2", "celery 5.5, redis-py 5"),
-        ("billiard==4.2.0", "redis-py 5"),
-        ('celery<5; extra == "old"', "celery 5.5, celery 5.7, redis-py 5"),
-        ("celery (((", "celery 5.5, celery 5.7, redis-py 5"),
+        ("click<8.2", "celery 5.5"),
+        ("python_dateutil==2.8.2", "celery 5.5"),
+        ("billiard==4.2.0", ""),
+        ('celery<5; extra == "old"', "celery 5.5, celery 5.7"),
+        ("celery (((", "celery 5.5, celery 5.7"),
     ],
 )
 def test_no_version_is_recommended_that_an_installed_package_forbids(get_hints, pin, upgrades):
     hints = get_hints(shop=pin)
     allowed = [hint for hint in hints if "but shop requires" not in hint]
-    assert len(hints) == 3
-    assert allowed == [f"upgrade to {each}" for each in upgrades.split(", ")]
+    assert len(hints) == 2
+    assert allowed == [f"upgrade to {each}" for each in upgrades.split(", ") if each]
 
 
 def test_a_forbidden_upgrade_is_replaced_with_a_workaround_and_the_reason(get_hints):

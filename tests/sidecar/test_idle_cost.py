@@ -9,10 +9,7 @@ from redis import ResponseError
 
 from celery_strategies import debounce
 from celery_strategies.broker.markers import MarkerConnection
-from celery_strategies.broker.upstream import RESP3_OPTIONS
 from celery_strategies.sidecar import main
-
-pytestmark = pytest.mark.skipif(not RESP3_OPTIONS, reason="with redis-py 4, idle workers poll")
 
 
 @pytest.mark.parametrize("acks_late", [False, True])

@@ -5,10 +5,8 @@ from __future__ import annotations
 import pytest
 
 from celery_strategies.broker.models import Marker
-from celery_strategies.broker.upstream import RESP3_OPTIONS
 from celery_strategies.sidecar import waker
 
-pytestmark = pytest.mark.skipif(not RESP3_OPTIONS, reason="with redis-py 4, idle workers poll")
 with_and_without_tenants = pytest.mark.parametrize("fair_share", [None, True])
 
 

@@ -1,4 +1,4 @@
-"""Name the known bugs of Celery, Kombu and redis-py, with an upgrade if the other packages allow one."""
+"""Name the known bugs of Celery and Kombu, with an upgrade if the other packages allow one."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import kombu
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 
-from celery_strategies.broker.upstream import RESP3_OPTIONS
 from celery_strategies.checks.registry import Finding
 
 #: The package, the first version without the bug, the bug, and a way around it. Stock workers have these bugs too.
@@ -35,7 +34,6 @@ UPGRADES = {
     "celery 5.7": (
         "celery~=5.7.0 kombu~=5.7.0 billiard>=4.3.2 amqp>=5.4.2 redis>=6.1 click>=8.3.1 python-dateutil==2.9.0.post0"
     ),
-    "redis-py 5": "redis~=5.0",
 }
 
 
@@ -46,9 +44,6 @@ def check_versions() -> Iterator[Finding]:
             version = ".".join(map(str, fixed_in))
             message = f"{package.__name__} {package.__version__} {problem}"
             yield Finding.warning("versions", message, _advise(f"celery {version}", workaround))
-    if not RESP3_OPTIONS:
-        hint = _advise("redis-py 5", "a higher strategies_polling_interval sends fewer commands")
-        yield Finding.warning("polling", "idle workers must poll: redis-py 4 has no RESP3", hint)
 
 
 def _advise(upgrade: str, workaround: str) -> str:
