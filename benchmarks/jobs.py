@@ -1,7 +1,8 @@
-"""The app of the benchmarks of fairness and scale: tasks that do nothing, or sleep."""
+"""The app of the benchmarks of connections, fairness and scale: tasks that do nothing, or sleep."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import time
@@ -22,6 +23,25 @@ signals.worker_ready.connect(lambda **_: print("The worker is ready"), weak=Fals
 @app.task(name="job")
 def job(*_: object) -> None:
     """Do nothing."""
+
+
+@app.task(name="async_job")
+async def async_job() -> None:
+    """Do nothing."""
+
+
+@app.task(name="parent_job")
+def parent_job(seconds: float) -> None:
+    """Sleep, and publish a job."""
+    time.sleep(seconds)
+    job.delay()
+
+
+@app.task(name="async_parent_job")
+async def async_parent_job(seconds: float) -> None:
+    """Sleep, and publish a job."""
+    await asyncio.sleep(seconds)
+    await asyncio.to_thread(async_job.delay)
 
 
 @app.task(name="logged_job")

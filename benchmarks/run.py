@@ -1,4 +1,4 @@
-"""Run a benchmark: python3 benchmarks/run.py {cost,fairness,scale} [--help].
+"""Run a benchmark: python3 benchmarks/run.py {connections,cost,fairness,scale} [--help].
 
 Each starts its own Redis and workers, and needs Linux and a machine that does nothing else.
 """
@@ -19,12 +19,13 @@ from tools import environment  # noqa: E402
 def main() -> None:
     """Install what the benchmarks need, and run one."""
     environment.activate(group="benchmarks")
-    from benchmarks import cost, fairness, scale
+    from benchmarks import connections, cost, fairness, scale
 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Run the cleanup on SIGTERM too.
     parser = argparse.ArgumentParser(description=__doc__)
     commands = parser.add_subparsers(required=True)
-    for name, module in {"cost": cost, "fairness": fairness, "scale": scale}.items():
+    modules = {"connections": connections, "cost": cost, "fairness": fairness, "scale": scale}
+    for name, module in modules.items():
         command = commands.add_parser(
             name,
             help=module.__doc__.splitlines()[0],

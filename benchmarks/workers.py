@@ -33,9 +33,17 @@ def run_redis() -> Iterator[RedisServer]:
 
 @contextmanager
 def run_worker(
-    server: RedisServer, slots: int, *options: str, pool: str = "strategies", **settings: object
+    server: RedisServer,
+    slots: int,
+    *options: str,
+    pool: str = "strategies",
+    source: Path = ROOT,
+    **settings: object,
 ) -> Iterator[None]:
-    """Run a worker with some command-line options and settings. The block begins when it is ready."""
+    """Run a worker with some command-line options and settings. The block begins when it is ready.
+
+    The worker imports ``celery_strategies`` from the directory *source*.
+    """
     name = uuid.uuid4().hex
     command = [
         sys.executable,
@@ -51,8 +59,9 @@ def run_worker(
     ]
     command += ["-c", str(slots), "--without-mingle", "--without-gossip", *options]
     env = {**os.environ, "BENCHMARK_REDIS": server.url, "BENCHMARK_SETTINGS": json.dumps(settings)}
+    env["PYTHONPATH"] = str(ROOT)
     log = server.folder / f"{name}.log"
-    with closing(ProcessTree(command, log, env, cwd=ROOT)):
+    with closing(ProcessTree(command, log, env, cwd=source)):
         try:
             wait_until(lambda: "The worker is ready" in log.read_text(), "the worker starts", 60)
             yield

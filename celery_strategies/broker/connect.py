@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, Protocol, cast, runtime_checkable
@@ -18,6 +19,7 @@ from celery_strategies.broker.constants import LAYOUT_ERROR, LAYOUT_VERSION
 from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.store import Store
+from celery_strategies.broker.unused import close_sentinels
 from celery_strategies.errors import ImproperlyConfigured, unsupported_broker
 from celery_strategies.settings import Settings
 
@@ -166,6 +168,12 @@ class Broker:
         """The position of the selected server."""
         return self._selection.server_index if self._selection else 0
 
+    @property
+    def max_connections(self) -> float:
+        """Kombu's transport option of that name, or its default. As for Kombu, None and 0 set no limit."""
+        options = self.servers[0].transport_options or {}
+        return options.get("max_connections", Channel.max_connections) or math.inf
+
     def select_server(self, connection: Connection) -> None:
         """Select the server to which Kombu has connected. Open connections to another one fail at their next call.
 
@@ -198,6 +206,7 @@ class Broker:
         """Open a redis-py connection with Kombu's address, credentials and certificates."""
         with self.open_channel(timeout) as channel:
             pool = channel.client.connection_pool
+            pool.disconnect()  # The server may have room for only one more.
             options = get_bare_options(pool)
             raw: AbstractConnection
             if prefer_resp3:
@@ -239,7 +248,11 @@ class Broker:
         else:
             connection = self._connect_kombu(last, timeout)
         with connection:
-            yield cast("Channel", connection.default_channel)
+            channel = cast("Channel", connection.default_channel)
+            try:
+                yield channel
+            finally:
+                close_sentinels(channel.pool)  # Older versions of Kombu leave them open.
 
     def _connect_kombu(self, server: Connection, timeout: float) -> Connection:
         """Return a new, open Kombu connection to a server. Raise OperationalError if that fails."""

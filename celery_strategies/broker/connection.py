@@ -82,12 +82,18 @@ class RedisConnection:
         self._pending_replies = 0
         self._used_at = 0.0
         self._lock = threading.Lock()
+        #: When an attempt to connect has last failed, in ``time.monotonic()`` seconds, and why.
+        self.connect_failed_at, self.connect_error = 0.0, ""
         #: Whether to resend once if an open connection turns out to be dead, as a rarely used one often is.
         self.retry_stale = False
         #: Seconds for which to resend while a cluster redirects the call. Slots and the sidecar retry by themselves.
         self.redirect_timeout = 0.0
         #: Exceptions that a signal handler raises for the caller. They do not mean that the connection has failed.
         self.interruptions: tuple[type[Exception], ...] = ()
+
+    def is_open(self) -> bool:
+        """Return whether the next call can do without connecting."""
+        return self._raw is not None
 
     def is_busy(self) -> bool:
         """Return whether a call is in progress, so that another one would wait."""
@@ -144,6 +150,12 @@ class RedisConnection:
         with self._lock, suppress(ConnectionLost):
             self._send(commands)
 
+    def flush(self) -> None:
+        """Wait until Redis has run the commands of :meth:`send_nowait`, or the connection has failed."""
+        if self._pending_replies:
+            with suppress(ConnectionLost):
+                self.pipeline(("PING",))
+
     def close(self) -> None:
         """Disconnect. The next call reconnects."""
         self._pending_replies = 0
@@ -195,7 +207,9 @@ class RedisConnection:
             try:
                 self._raw = self._open()
             except Exception as error:  # Also from a credential provider.
-                raise ConnectFailed(str(error) or type(error).__name__) from error
+                self.connect_failed_at = time.monotonic()
+                self.connect_error = str(error) or type(error).__name__
+                raise ConnectFailed(self.connect_error) from error
         try:
             if self._server_index != self._connector.server_index:
                 raise ConnectionError("the worker has switched to another server")
@@ -224,6 +238,11 @@ def pack_commands(commands: Sequence[Command]) -> bytes:
 def is_out_of_memory(error: ResponseError) -> bool:
     """Return whether Redis has refused a command because it is full. Redis 6.2 wraps that error in a script's own."""
     return isinstance(error, OutOfMemoryError) or "OOM command not allowed" in str(error)
+
+
+def is_out_of_connections(error: BaseException | None) -> bool:
+    """Return whether Redis has refused a connection because it has as many as ``maxclients`` allows."""
+    return "max number of clients" in str(error)
 
 
 def is_read_only(error: BaseException | None) -> bool:

@@ -1,18 +1,35 @@
-"""The connection pool that the slots of one process share."""
+"""The connections that the slots of one process share: one, and more while jobs wait for it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from queue import SimpleQueue
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from queue import Empty, SimpleQueue
 from typing import Protocol
 
 from celery_strategies.broker.connect import Broker
-from celery_strategies.broker.connection import RedisConnection
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, RedisConnection
 from celery_strategies.broker.store import Store
 
-#: The largest number of connections that the slots of one process share.
-MAX_POOL_SIZE = 32
+logger = logging.getLogger(__name__)
+
+#: The pool is too small once the waits of jobs add up to ``TOLERATED_WAIT`` within ``WAIT_WINDOW``. In seconds.
+TOLERATED_WAIT, WAIT_WINDOW = 0.02, 1
+#: The shortest time between two new connections, in seconds, so that jobs which merely end together open few.
+GROWTH_INTERVAL = 0.01
+#: Seconds for which spare connections outlast the need, and for which none is opened after a failed attempt.
+SPARE_SECONDS = 5
+
+
+def call_later(delay: float, function: Callable[[], None]) -> None:
+    """Call a function in a daemon thread, after *delay* seconds."""
+    timer = threading.Timer(delay, function)
+    timer.name, timer.daemon = "Connections", True
+    with suppress(RuntimeError):  # The process is exiting, or has too many threads.
+        timer.start()
 
 
 class StoreQueue(Protocol):
@@ -21,38 +38,159 @@ class StoreQueue(Protocol):
     def get(self) -> Store:
         """Remove and return a store, waiting for one if necessary."""
 
+    def get_nowait(self) -> Store:
+        """Remove and return a store, or raise ``queue.Empty``."""
+
     def put(self, item: Store, /) -> None:
         """Add a store."""
 
 
+class Shortage(Protocol):
+    """What the processes of a worker know about the lack of connections. Times are ``time.monotonic()`` seconds."""
+
+    #: When Redis last had none left for the sidecar, or for a job's result or publish. These matter more than speed.
+    starved_at: float
+
+
 class StorePool:
-    """A connection pool for the slots of one process.
+    """A connection pool for threads, or for the greenlets of a monkey-patched process.
+
+    Spare connections are opened and closed in the background, so that no job waits for one that Redis refuses.
+    A timer runs only while there are any.
 
     Args:
         broker: The worker's broker.
-        size: The number of connections, capped at ``MAX_POOL_SIZE``.
-        connection_class: The kind of connection to open.
-        idle: An empty queue on which this kind of slot can block. The default suits threads.
+        limit: The largest number of connections.
+        shortage: Makes the pool give its spare connections to the rest of the worker.
     """
 
-    def __init__(
-        self,
-        broker: Broker,
-        size: int,
-        connection_class: type[RedisConnection] = RedisConnection,
-        idle: StoreQueue | None = None,
-    ) -> None:
-        """Create all stores now. Each connects on first use."""
-        #: The calls that each job makes take their store from here, because a context manager is slower.
-        self.idle: StoreQueue = idle or SimpleQueue[Store]()
-        for _ in range(min(size, MAX_POOL_SIZE)):
-            self.idle.put(broker.open_store(connection_class))
+    connection_class = RedisConnection
+
+    def __init__(self, broker: Broker, limit: float = 1, shortage: Shortage | None = None) -> None:
+        """Create the first store, which connects on first use."""
+        self._broker, self._limit, self._shortage = broker, limit, shortage
+        self._idle = self._create_queue()
+        self._idle.put(broker.open_store(self.connection_class))
+        #: Guards the two counts and the flag. It is never held during a wait.
+        self._lock = threading.Lock()
+        self._size, self._opening, self._has_timer = 1, 0, False
+        self._waited = self._window_end = self._needed_at = self._next_growth_at = 0.0
+        self._has_logged_failure = False
+
+    def get(self, *, for_job: bool = True) -> Store:
+        """Take a store for exclusive use, waiting until one is idle. Only waits *for_job* make the pool grow.
+
+        Raises:
+            ConnectFailed: The store has failed to connect during the wait. If each waiter tried in turn, their
+                timeouts would add up.
+        """
+        try:
+            return self._idle.get_nowait()
+        except Empty:
+            began_at = time.monotonic()
+        if for_job:
+            self._grow_if_needed(began_at)
+        store = self._idle.get()
+        if store.connection.connect_failed_at > began_at:
+            self.put(store)
+            raise ConnectFailed(store.connection.connect_error)
+        if for_job:
+            self._waited += time.monotonic() - began_at
+        return store
+
+    def put(self, store: Store) -> None:
+        """Return a store. A spare one is dropped if it has lost its connection, or the worker is short of those."""
+        is_unwanted = self._size > 1 and (not store.connection.is_open() or self._is_short())
+        if is_unwanted and self._remove_spare():
+            store.close()
+        else:
+            self._idle.put(store)
 
     @contextmanager
     def acquire(self) -> Iterator[Store]:
-        """Borrow a store for exclusive use, waiting until one is idle."""
-        store = self.idle.get()
+        """Borrow a store during the block. The calls that every job makes avoid this, because it is slower."""
+        store = self.get()
         try:
             yield store
         finally:
-            self.idle.put(store)
+            self.put(store)
+
+    def _create_queue(self) -> StoreQueue:
+        """Return an empty queue on which this kind of slot can block."""
+        return SimpleQueue[Store]()
+
+    def _call_later(self, delay: float, function: Callable[[], None]) -> None:
+        """Call a function that may wait for Redis, in the background and after *delay* seconds."""
+        call_later(delay, function)
+
+    def _is_short(self) -> bool:
+        """Return whether another part of the worker has lately been refused a connection."""
+        starved_at = self._shortage.starved_at if self._shortage else 0
+        return starved_at > 0 and time.monotonic() < starved_at + SPARE_SECONDS
+
+    def _grow_if_needed(self, now: float) -> None:
+        """Start to open another connection if jobs have waited too long."""
+        if now > self._window_end:
+            self._waited, self._window_end = 0, now + WAIT_WINDOW
+        elif self._waited > TOLERATED_WAIT:
+            self._waited, self._needed_at = 0, now
+            if self._size < self._limit and now > self._next_growth_at and not self._is_short():
+                self._next_growth_at = now + GROWTH_INTERVAL
+                self._call_later(0, self._grow)
+
+    def _grow(self) -> None:
+        """Add a connection, unless that exceeds the limit or Redis refuses it."""
+        with self._lock:
+            if self._size + self._opening >= self._limit:
+                return
+            self._opening += 1
+        store = self._broker.open_store(self.connection_class)
+        try:
+            store.ping()
+        except REDIS_ERRORS as error:
+            store.close()
+            self._on_growth_failure(error)
+            return
+        with self._lock:
+            self._size, self._opening = self._size + 1, self._opening - 1
+            had_timer, self._has_timer = self._has_timer, True
+        self._idle.put(store)
+        if not had_timer:
+            self._call_later(SPARE_SECONDS, self._shrink)
+
+    def _on_growth_failure(self, error: Exception) -> None:
+        """Postpone the next attempt. Log only the first failure, since the jobs go on."""
+        self._next_growth_at = time.monotonic() + SPARE_SECONDS
+        with self._lock:
+            self._opening -= 1
+            has_logged, self._has_logged_failure = self._has_logged_failure, True
+        if not has_logged:
+            logger.warning(
+                "Cannot open another connection to Redis: %s. The slots go on with the %d that they have. "
+                "The transport option max_connections limits how many they ask for",
+                str(error).rstrip("."),
+                self._size,
+            )
+
+    def _shrink(self) -> None:
+        """Close the idle spare connections if they have not been needed lately. Run again while any are left."""
+        delay = self._needed_at + SPARE_SECONDS - time.monotonic()
+        with suppress(Empty):
+            while delay <= 0:
+                store = self._idle.get_nowait()
+                if not self._remove_spare():
+                    self._idle.put(store)
+                    break
+                store.connection.flush()  # Task events may still be on their way.
+                store.close()
+        with self._lock:
+            has_spares = self._has_timer = self._size > 1
+        if has_spares:
+            self._call_later(delay if delay > 0 else SPARE_SECONDS, self._shrink)
+
+    def _remove_spare(self) -> bool:
+        """Count one store less and return True, unless it is the last."""
+        with self._lock:
+            is_spare = self._size > 1
+            self._size -= is_spare
+        return is_spare

@@ -1,4 +1,4 @@
-"""The private names of redis-py and Kombu that the broker uses. ``tests/broker/test_upstream.py`` pins each one."""
+"""The private names of redis-py, Kombu and Celery that the broker uses. ``tests/broker/test_upstream.py`` pins each one."""
 
 from __future__ import annotations
 
@@ -39,6 +39,17 @@ def read_reply_or_push(connection: AbstractConnection) -> Any:
     """Return the next reply, which may be an error. If a push message comes first, only pass that to its handler."""
     parser = vars(connection)["_parser"]
     return parser.read_response(**({"push_request": True} if connection.protocol == 3 else {}))
+
+
+def stop_unless_subscribed(consumer: Any) -> None:
+    """Close the Pub/Sub connection of a Redis result backend's consumer, unless it awaits a result.
+
+    Does nothing on versions of Celery whose consumer has no lock, since its own thread may subscribe meanwhile.
+    """
+    if lock := vars(consumer).get("_pubsub_lock"):
+        with lock:
+            if not consumer.subscribed_to and not vars(consumer).get("_socket_waiter"):
+                consumer.stop()
 
 
 def open_offline_channel(connection: Connection, client: object) -> Any:

@@ -312,7 +312,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         name = f"{type(self).__name__}@{socket.gethostname()}"
         context = WorkerContext(self.connection, settings, name=name, max_slots=1)
         context.run_in_background(context.supervise_sidecar, "Watchdog")
-        self._slot = Slot(context, 0, StorePool(context.broker, 1))
+        self._slot = Slot(context, 0, StorePool(context.broker))
         try:
             super().run(_tokens, **options)
         except OperationalError:

@@ -73,7 +73,7 @@ class Slot:
         wakeup_number = worker.wakeup_number
         is_woken = wakeup_number != worker.answered_wakeup
         state.call_number += 1
-        store = self.stores.idle.get()
+        store = self.stores.get(for_job=self.table.phases[self.index] > Phase.IDLE)
         try:
             reservation = store.fetch(
                 context.worker_id,
@@ -89,7 +89,7 @@ class Slot:
                 on_timer=self.request_promotion,
             )
         finally:
-            self.stores.idle.put(store)
+            self.stores.put(store)
         self.waiting_queue = None
         if self.pending_ack:
             self.last_ack, self.pending_ack = self.pending_ack, None
@@ -125,11 +125,11 @@ class Slot:
         deadline = math.inf
         while True:
             try:
-                store = self.stores.idle.get()
+                store = self.stores.get()
                 try:
                     return operation(store)
                 finally:
-                    self.stores.idle.put(store)
+                    self.stores.put(store)
             except REDIS_ERRORS as error:
                 if self.table.worker.stopping and deadline == math.inf:
                     has_started |= self.table.phases[self.index] >= Phase.RUNNING

@@ -107,6 +107,8 @@ class WorkerState(SharedStruct):
     #: For refused calls, and for failed attempts to connect.
     next_error_log_at: float
     next_connect_log_at: float
+    #: When Redis last had no connection left for the sidecar, or for a job's result or publish.
+    starved_at: float
     #: For jobs that wait to store their result.
     next_write_log_at: float
     #: For errors of a custom strategy.

@@ -128,7 +128,7 @@ class InProcessWorker:
         self._sidecar_context = SidecarContext(config, Mock())
         cleanup.enter_context(closing(self._sidecar_context.store))
 
-        stores = StorePool(context.broker, 1)
+        stores = StorePool(context.broker)
         with stores.acquire() as store:
             cleanup.enter_context(closing(store))
         self.runner = TaskRunner(app, context, stores, TimeLimits(None, None))

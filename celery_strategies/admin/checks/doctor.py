@@ -24,7 +24,6 @@ from celery_strategies.broker.connection import OutOfMemoryError, ResponseError
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.operations import diagnostics
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
-from celery_strategies.broker.pool import MAX_POOL_SIZE
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.checks.registry import Finding, Scope, register, run
 from celery_strategies.checks.server import (
@@ -41,12 +40,10 @@ from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_se
 
 #: How many messages of a list are read to find its largest tenant.
 SAMPLE_SIZE = 100
-#: About how many connections a worker has besides those of its slots, and the most that a pool's slots share.
+#: About how many connections a worker has besides those of its slots.
 WORKER_CONNECTIONS = 9
-MAX_SLOT_CONNECTIONS = {
-    **dict.fromkeys(("threads", "gevent", "eventlet"), MAX_POOL_SIZE),
-    "asyncio": 8,
-}
+#: The pools whose slots share connections, and so can do with one.
+SHARING_POOLS = ("threads", "gevent", "eventlet", "asyncio")
 MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers with more slots each"
 #: From this share of ``maxmemory`` on, the largest backlog is named. A server that refuses jobs hovers around 1.
 FULL_SHARE = 0.95
@@ -160,7 +157,7 @@ def _check_connections(store: PartitionStore, snapshot: Snapshot, _: Poll) -> It
     """Warn if the server has too few connections left for a deploy that starts new workers before the old ones stop."""
     info = diagnostics.get_server_info(store)
     needed = sum(
-        WORKER_CONNECTIONS + min(each.slots, MAX_SLOT_CONNECTIONS.get(each.pool or "", each.slots))
+        WORKER_CONNECTIONS + (1 if each.pool in SHARING_POOLS else each.slots)
         for each in snapshot.workers
         if each.is_alive
     )

@@ -23,15 +23,13 @@ from greenlet import GreenletExit, greenlet
 
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import StorePool
-from celery_strategies.broker.store import Store
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import coroutines
 from celery_strategies.execution.current import current_delivery
 from celery_strategies.execution.delivery import Trace, TraceResult
 from celery_strategies.execution.runner import TaskConsumer
 from celery_strategies.worker.pools.greenlet_bridge import (
-    AsyncConnection,
-    AsyncQueue,
+    AsyncStorePool,
     AsyncWakeupPipe,
     await_result,
     await_with_timeout,
@@ -39,16 +37,16 @@ from celery_strategies.worker.pools.greenlet_bridge import (
     suspend_until_done,
 )
 from celery_strategies.worker.pools.offload import (
+    close_unused_of_thread,
     offload_backends,
     offload_publishing,
     publish_off_loop,
 )
+from celery_strategies.worker.pools.sweeper import SweepingConsumer
 from celery_strategies.worker.pools.threads import CancellableDelivery, CancellablePool
 
 logger = get_logger(__name__)
 
-#: The number of connections that the slots share.
-CONNECTION_COUNT = 4
 #: Seconds for which the event loop may be blocked before ``celery strategies alive`` fails.
 STUCK_AFTER = 60
 
@@ -199,6 +197,8 @@ class AsyncDelivery(CancellableDelivery):
 class AsyncPool(CancellablePool):
     """The pool for ``strategies_pool = "asyncio"``."""
 
+    close_backend = staticmethod(close_unused_of_thread)
+
     def on_start(self) -> None:
         """Start the event loop, then the slots."""
         self.loop = coroutines.event_loop.start()
@@ -209,12 +209,14 @@ class AsyncPool(CancellablePool):
     def create_store_pool(self) -> StorePool:
         """Return connections that yield to the event loop, and make all other waits of slots yield too."""
         self.context.slot_wakeup = AsyncWakeupPipe(self.loop, self.context.slot_wakeup)
-        self._blocking_stores = StorePool(self.context.broker, CONNECTION_COUNT)
+        broker, worker = self.context.broker, self.table.worker
+        # The slots and the threads of tasks cannot share connections, so they divide the limit.
+        limit = min(broker.max_connections, self.table.capacity)
+        for_threads = max(1, limit // 3)
+        self._blocking_stores = StorePool(broker, for_threads, worker)
         self._cleanup.enter_context(offload_publishing(self.app))
         self.loop.call_soon_threadsafe(offload_backends, self.app)
-        return StorePool(
-            self.context.broker, CONNECTION_COUNT, AsyncConnection, AsyncQueue[Store]()
-        )
+        return AsyncStorePool(broker, limit - for_threads, worker)
 
     def start_slot(self, index: int) -> TaskConsumer:
         """Run the slot with this index in a new greenlet on the event loop."""
@@ -225,7 +227,7 @@ class AsyncPool(CancellablePool):
             sleep=lambda seconds: await_result(asyncio.sleep(seconds)),
         )
         create_delivery = partial(AsyncDelivery, blocking_stores=self._blocking_stores)
-        consumer = TaskConsumer(self.runner, slot, create_delivery)
+        consumer = SweepingConsumer(self.runner, slot, create_delivery, self.sweeper)
 
         def run() -> None:
             coroutines.job_runner.set(run_coroutine)

@@ -113,8 +113,9 @@ class SlotPool(BasePool, Generic[Handle]):
         return runner_class(self.app, self.context, self.create_store_pool(), self.time_limits)
 
     def create_store_pool(self) -> StorePool:
-        """Return a connection pool with one connection for each slot of the main process, up to the pool's cap."""
-        return StorePool(self.context.broker, self.limit)
+        """Return the connections of the slots in the main process."""
+        broker = self.context.broker
+        return StorePool(broker, broker.max_connections, self.table.worker)
 
     # Supervision
 

@@ -8,14 +8,17 @@ from __future__ import annotations
 import asyncio
 from asyncio import AbstractEventLoop, Future
 from collections import deque
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from queue import Empty
 from typing import Generic, TypeVar, cast
 
-from greenlet import getcurrent
+from greenlet import getcurrent, greenlet
 
 from celery_strategies.broker import upstream
 from celery_strategies.broker.connection import AbstractConnection, RedisConnection, Reply
+from celery_strategies.broker.pool import StorePool
+from celery_strategies.broker.store import Store
 from celery_strategies.ipc.wakeup import WakeupPipe
 
 T = TypeVar("T")
@@ -74,6 +77,12 @@ class AsyncQueue(Generic[T]):
         """Remove and return the next item, waiting for one if necessary."""
         return cast("T", self.poll(None))
 
+    def get_nowait(self) -> T:
+        """Remove and return the next item, or raise ``queue.Empty``."""
+        if not self._items:
+            raise Empty
+        return self._items.popleft()
+
     def poll(self, timeout: float | None) -> T | None:
         """Remove and return the next item, or return None after *timeout* seconds."""
         if self._items:
@@ -107,6 +116,18 @@ class AsyncConnection(RedisConnection):
             finally:
                 loop.remove_reader(fd)
         return super()._read_reply(raw)
+
+
+class AsyncStorePool(StorePool):
+    """A connection pool for the greenlets on an event loop."""
+
+    connection_class = AsyncConnection
+
+    def _create_queue(self) -> AsyncQueue[Store]:
+        return AsyncQueue()
+
+    def _call_later(self, delay: float, function: Callable[[], None]) -> None:
+        asyncio.get_running_loop().call_later(delay, lambda: greenlet(function).switch())
 
 
 class AsyncWakeupPipe(WakeupPipe):

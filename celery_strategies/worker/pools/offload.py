@@ -19,6 +19,7 @@ from celery import Celery
 from greenlet import getcurrent
 
 from celery_strategies import patches
+from celery_strategies.broker.unused import close_unused_of_backend
 from celery_strategies.execution import coroutines, django
 from celery_strategies.utils import override_item
 from celery_strategies.worker.pools.greenlet_bridge import await_result
@@ -97,6 +98,13 @@ def _end_subscriptions(backend: Any) -> None:
     with suppress(Exception):
         while backend.strategies_dropped:
             backend.result_consumer.cancel_for(backend.strategies_dropped.popleft())
+
+
+def close_unused_of_thread(backend: Any) -> None:
+    """Close the unused connections of a thread's result backend, including one for results that were dropped."""
+    if vars(backend).get("strategies_dropped"):
+        _end_subscriptions(backend)
+    close_unused_of_backend(backend)
 
 
 @contextmanager

@@ -215,7 +215,7 @@ class SlotWorker(Worker):
             settings = replace(load_settings(app.conf), strategy=config.strategy)
             context = SlotContext(config.worker, app.connection_for_read(), settings)
             runner_class = TaskRunner.extending(config.consumer_class)
-            runner = runner_class(app, context, StorePool(context.broker, 1), config.time_limits)
+            runner = runner_class(app, context, StorePool(context.broker), config.time_limits)
             consumer = ProcessConsumer(runner, config)
             signal.signal(signal.SIGUSR1, consumer.on_soft_timeout)
             # With REMAP_SIGTERM, or if the app has chosen so, the signal is ignored.

@@ -1,0 +1,52 @@
+"""Close the connections of Kombu's producers and Celery's result backends that nobody is using.
+
+Neither ever closes one, so a worker would keep all that its busiest moment has needed. Both reconnect by themselves.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, suppress
+from typing import Any
+
+from kombu.exceptions import LimitExceeded
+
+from celery_strategies.broker import upstream
+
+
+def close_unused(pool: Any) -> None:
+    """Close the unused connections of a redis-py pool, and those to its Sentinels. Thread-safe."""
+    pool.disconnect(inuse_connections=False)
+    close_sentinels(pool)
+
+
+def close_sentinels(pool: Any) -> None:
+    """Close the connections over which a redis-py pool has asked for the primary, if it has Sentinels."""
+    if manager := getattr(pool, "sentinel_manager", None):
+        for sentinel in manager.sentinels:
+            sentinel.connection_pool.disconnect(inuse_connections=False)
+
+
+def close_unused_of_producers(connections: Any) -> None:
+    """Close what the unused members of a Kombu connection pool have open. Without a limit, it keeps none."""
+    with ExitStack() as borrowed, suppress(LimitExceeded):
+        for _ in range(connections.limit or 0):
+            connection = connections.acquire(block=False)
+            borrowed.callback(connection.release)
+            if connection.transport.driver_type == "redis":
+                for channel in list(connection.transport.channels):
+                    for pool in _get_pools(channel, channel.pool):
+                        close_unused(pool)
+
+
+def close_unused_of_backend(backend: Any) -> None:
+    """Close the unused connections of a Redis result backend. Do nothing for other backends. Thread-safe."""
+    client = vars(backend).get("client")
+    if client is not None and hasattr(backend, "ConnectionPool"):
+        upstream.stop_unless_subscribed(backend.result_consumer)
+        for pool in _get_pools(client, client.connection_pool):
+            close_unused(pool)
+
+
+def _get_pools(owner: Any, own_pool: Any) -> list[Any]:
+    """Return the pools of a channel or a client. On a cluster, it has some for other shards too."""
+    return [own_pool, *(owner.get_shard_pools() if hasattr(owner, "get_shard_pools") else ())]
