@@ -287,15 +287,3 @@ def get_address(connection: Connection) -> tuple[object, ...]:
     """Return what tells the servers of a failover list apart."""
     info = connection.info()
     return info["hostname"], info["port"], info["virtual_host"]
-
-
-def close_idle_connections(task_channel: Channel, event_connection: Any) -> None:
-    """Close what Kombu would leave idle in a worker's main process, since hosted plans cap the connections.
-
-    Args:
-        task_channel: Has declared the queues, and will send no further commands.
-        event_connection: A Kombu connection that only publishes, or None.
-    """
-    task_channel.pool.disconnect()
-    if event_connection is not None:
-        event_connection.default_channel.async_pool.disconnect()

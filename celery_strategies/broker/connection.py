@@ -240,11 +240,6 @@ def is_out_of_memory(error: ResponseError) -> bool:
     return isinstance(error, OutOfMemoryError) or "OOM command not allowed" in str(error)
 
 
-def is_out_of_connections(error: BaseException | None) -> bool:
-    """Return whether Redis has refused a connection because it has as many as ``maxclients`` allows."""
-    return "max number of clients" in str(error)
-
-
 def is_read_only(error: BaseException | None) -> bool:
     """Return whether a server has refused a write because it is a replica, as a primary is after a failover."""
     # The error for a function is spelled without the space.

@@ -48,7 +48,8 @@ class StoreQueue(Protocol):
 class Shortage(Protocol):
     """What the processes of a worker know about the lack of connections. Times are ``time.monotonic()`` seconds."""
 
-    #: When Redis last had none left for the sidecar, or for a job's result or publish. These matter more than speed.
+    #: When the sidecar, or a job's result or publish, last failed to connect. These matter more than speed.
+    #: Any failure counts, since a full server cannot give its reason over TLS.
     starved_at: float
 
 
@@ -124,7 +125,7 @@ class StorePool:
         call_later(delay, function)
 
     def _is_short(self) -> bool:
-        """Return whether another part of the worker has lately been refused a connection."""
+        """Return whether another part of the worker has lately failed to connect."""
         starved_at = self._shortage.starved_at if self._shortage else 0
         return starved_at > 0 and time.monotonic() < starved_at + SPARE_SECONDS
 

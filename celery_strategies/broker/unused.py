@@ -32,10 +32,16 @@ def close_unused_of_producers(connections: Any) -> None:
         for _ in range(connections.limit or 0):
             connection = connections.acquire(block=False)
             borrowed.callback(connection.release)
-            if connection.transport.driver_type == "redis":
-                for channel in list(connection.transport.channels):
-                    for pool in _get_pools(channel, channel.pool):
-                        close_unused(pool)
+            close_check_connections(connection)
+            for channel in _get_channels(connection):
+                for pool in (channel.pool, *_get_shard_pools(channel)):
+                    close_unused(pool)
+
+
+def close_check_connections(connection: Any) -> None:
+    """Close what a Kombu connection that only publishes has opened to check its channels. Accepts None."""
+    for channel in _get_channels(connection):
+        close_unused(channel.async_pool)
 
 
 def close_unused_of_backend(backend: Any) -> None:
@@ -43,10 +49,16 @@ def close_unused_of_backend(backend: Any) -> None:
     client = vars(backend).get("client")
     if client is not None and hasattr(backend, "ConnectionPool"):
         upstream.stop_unless_subscribed(backend.result_consumer)
-        for pool in _get_pools(client, client.connection_pool):
+        for pool in (client.connection_pool, *_get_shard_pools(client)):
             close_unused(pool)
 
 
-def _get_pools(owner: Any, own_pool: Any) -> list[Any]:
-    """Return the pools of a channel or a client. On a cluster, it has some for other shards too."""
-    return [own_pool, *(owner.get_shard_pools() if hasattr(owner, "get_shard_pools") else ())]
+def _get_channels(connection: Any) -> list[Any]:
+    """Return the channels of a Kombu connection, if it goes to Redis. With ``broker_write_url``, it may not."""
+    is_redis = connection is not None and connection.transport.driver_type == "redis"
+    return list(connection.transport.channels) if is_redis else []
+
+
+def _get_shard_pools(owner: Any) -> list[Any]:
+    """Return the further pools that a channel or a client has on a cluster."""
+    return owner.get_shard_pools() if hasattr(owner, "get_shard_pools") else []

@@ -20,7 +20,7 @@ from celery.utils.log import get_logger
 from celery.worker import state
 from kombu.exceptions import OperationalError
 
-from celery_strategies.broker.connection import is_out_of_connections, is_read_only
+from celery_strategies.broker.connection import is_read_only
 from celery_strategies.broker.refusals import (
     FULL,
     describe_outage,
@@ -73,7 +73,7 @@ def repeat_write(
                     continue
             if (delivery := _get_waiting_delivery()) is None:
                 raise
-        if is_out_of_connections(cause):
+        if describe_outage(cause):
             delivery.slot.table.worker.starved_at = time.monotonic()
         _log_wait(delivery, reason)
         delay = min((attempt + 1) * DELAY_STEP, MAX_DELAY)

@@ -107,7 +107,7 @@ class WorkerState(SharedStruct):
     #: For refused calls, and for failed attempts to connect.
     next_error_log_at: float
     next_connect_log_at: float
-    #: When Redis last had no connection left for the sidecar, or for a job's result or publish.
+    #: When the sidecar, or a job's result or publish, last failed to connect.
     starved_at: float
     #: For jobs that wait to store their result.
     next_write_log_at: float

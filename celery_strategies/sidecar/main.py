@@ -12,7 +12,7 @@ import time
 from collections.abc import Hashable, Iterator
 from contextlib import suppress
 
-from celery_strategies.broker.connection import REDIS_ERRORS, is_out_of_connections, is_read_only
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, is_read_only
 from celery_strategies.broker.models import (
     STARVATION_REMEDY,
     STARVATION_SECONDS,
@@ -238,7 +238,7 @@ class Sidecar:
         """Log a failed call, disconnect, and wait before the next attempt."""
         context = self.context
         context.log_redis_error(error)
-        if is_out_of_connections(error):
+        if isinstance(error, ConnectFailed):
             self._worker.starved_at = time.monotonic()
         if is_read_only(error):
             self._worker.demoted_at = time.monotonic()

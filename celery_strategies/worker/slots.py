@@ -16,9 +16,9 @@ from kombu import Connection
 from kombu.asynchronous.timer import Entry
 from kombu.pools import ProducerPool
 
-from celery_strategies.broker.connect import close_idle_connections
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.full_redis import allow_declarations_when_full
+from celery_strategies.broker.unused import close_check_connections
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.ipc.table import WorkerState
 from celery_strategies.utils import override_item
@@ -121,7 +121,8 @@ class SlotsStep(bootsteps.StartStopStep):
             dispatcher.buffer_group = frozenset()
             # A cold shutdown sends events from a signal handler, which may have interrupted the sending of another.
             dispatcher.mutex = upstream.ReentrantMutex()
-        close_idle_connections(consumer.task_consumer.channel, dispatcher and dispatcher.connection)
+            close_check_connections(dispatcher.connection)
+        consumer.task_consumer.channel.pool.disconnect()  # It has declared the queues, and sends nothing more.
         self.handlers = handlers = ControlHandlers(consumer, self.task_limits)
         handlers.broadcast_state()
         periodic = [
@@ -179,11 +180,20 @@ class SlotsStep(bootsteps.StartStopStep):
         }
 
 
+class ReplyProducers(ProducerPool):
+    """The producers of replies to remote control."""
+
+    def release(self, resource: Any) -> None:
+        """Also close the second connection, which Kombu opens only to check a new channel."""
+        close_check_connections(resource.connection)
+        super().release(resource)
+
+
 def reply_over_own_connection(consumer: Consumer, node: Any) -> None:
     """Send the replies to remote control with a timeout. The app's producers have none, and would block the loop."""
     connections = add_timeouts(consumer.app.connection_for_write()).Pool(1)
     node.mailbox = copy(node.mailbox)
-    node.mailbox.producer_pool = ProducerPool(connections, limit=1)
+    node.mailbox.producer_pool = ReplyProducers(connections, limit=1)
 
 
 def start_queue_declarer(start_tasks_step: Callable[[Consumer], None], consumer: Consumer) -> None:

@@ -283,7 +283,9 @@ TRANSPORT_OPTIONS = {
     "socket_timeout socket_connect_timeout health_check_interval": different(
         "Apply to Kombu's connections. Those of slots time out after 5 s, and the sidecar's after a third of the lease."
     ),
-    "max_connections": different("Limits each of Kombu's pools, but not the connections of slots."),
+    "max_connections": different(
+        "Limits each of Kombu's pools, and also the connections that the slots of one process share."
+    ),
     "socket_keepalive socket_keepalive_options retry_on_timeout client_name master_name min_other_sentinels "
     "sentinel_kwargs": KOMBU,
     "fanout_prefix fanout_patterns sentinel_fanout_compat": Verdict(

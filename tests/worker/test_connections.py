@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import os
+import signal
+from contextlib import closing
+
 import pytest
 
+from tests.support.proxy import Proxy
 from tests.support.records import get_records
 from tests.support.waiting import wait_until
 
 #: Connections of a worker without gossip, not counting its slots.
 BASE_CONNECTIONS = 6
-#: The most connections that the slots of one process share.
-MAX_POOL_SIZE = 32
+#: What a worker with slots in its main process has when idle, once it has answered remote control.
+IDLE_CONNECTIONS = BASE_CONNECTIONS + 2
+PROJECT = "tests.worker.connections_project"
+SHARING_POOLS = ("threads", "gevent", "eventlet", "asyncio")
 
 
 @pytest.mark.slow
@@ -19,9 +26,9 @@ MAX_POOL_SIZE = 32
     [
         ("prefork", 3, BASE_CONNECTIONS + 3),
         ("solo", 1, BASE_CONNECTIONS + 1),
-        ("threads", 3, BASE_CONNECTIONS + 3),
-        ("threads", 100, BASE_CONNECTIONS + MAX_POOL_SIZE),
-        ("gevent", 1000, BASE_CONNECTIONS + MAX_POOL_SIZE),
+        ("threads", 100, BASE_CONNECTIONS + 1),
+        ("gevent", 1000, BASE_CONNECTIONS + 1),
+        ("asyncio", 100, BASE_CONNECTIONS + 1),
     ],
 )
 @pytest.mark.parametrize("events", [(), ("-E",)], ids=["quiet", "events"])
@@ -32,7 +39,7 @@ def test_connection_count_matches_the_documentation(
     redis = start_redis(keep=False)
     app.conf.broker_url = redis.url
     app.conf.result_backend = None  # The backend would open its own connections.
-    jobs = " ".join(map(str, range(min(slots, MAX_POOL_SIZE))))
+    jobs = " ".join(map(str, range(min(slots, 32))))
     send(jobs, "jobs", "add", 1)  # Now the producer is connected.
     others = len(redis.client.client_list())
     worker = start_worker("jobs", *events, pool=pool, slots=slots, wait=False)  # Without the ping.
@@ -47,6 +54,112 @@ def test_connection_count_matches_the_documentation(
     wait_until(lambda: count_opened(min_age=2) >= connections, f"{connections} connections")
     wait_until(lambda: count_opened() == connections, "the main process has closed its idle one")
     worker.wait_for_ping()
-    wait_until(lambda: count_opened() <= connections + 2, "a reply has added at most two")
+    wait_until(lambda: count_opened() <= connections + 1, "a reply has added at most one")
     worker.close()
     wait_until(lambda: count_opened() == 0, "all of them were the worker's")
+
+
+@pytest.fixture
+def broker(start_redis, app):
+    """A server that only the worker and this test use. Tasks write their log to another."""
+    server = start_redis(keep=False)
+    app.conf.broker_url = app.conf.result_backend = server.url
+    return server
+
+
+@pytest.fixture
+def distant_url(broker):
+    """The broker behind a delay, at which one connection is too few for a backlog."""
+    with closing(Proxy(lambda: broker.port)) as proxy:
+        proxy.latency = 0.005
+        proxy.set_mode("slow")
+        yield proxy.url
+
+
+def publish(app, task, count):
+    """Publish jobs without keeping a connection."""
+    with app.connection_for_write() as connection:
+        for number in range(count):
+            app.send_task(task, (str(number),), connection=connection, ignore_result=False)
+    app.backend.result_consumer.stop()
+    app.backend.client.connection_pool.disconnect()
+
+
+def count_connections(server):
+    return len(server.client.client_list()) - 1
+
+
+@pytest.mark.parametrize("pool", SHARING_POOLS)
+def test_a_worker_gives_back_the_connections_of_a_burst(app, broker, start_worker, log, pool):
+    publish(app, "parent", 60)
+    publish(app, "async_parent", 20)
+    # With needs_wakeup, no slot runs after the burst.
+    worker = start_worker(pool=pool, slots=20, project=PROJECT, needs_wakeup=True)
+    log.wait(80)
+    wait_until(lambda: count_connections(broker) <= IDLE_CONNECTIONS, "they are closed", 30)
+    publish(app, "parent", 20)
+    log.wait(100)
+    assert "ERROR" not in worker.log()
+
+
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+def test_a_green_job_closes_its_result_backend(app, broker, start_worker, log, pool):
+    publish(app, "parent", 20)
+    start_worker(pool=pool, slots=2, project=PROJECT)
+    log.wait(20)
+    # Each slot may have a connection of its own, two for its producer, and two for its backend.
+    assert count_connections(broker) <= IDLE_CONNECTIONS + 2 * 5 + 1
+
+
+@pytest.mark.parametrize(("pool", "expected"), [("gevent", 3), ("threads", 3), ("asyncio", 2)])
+def test_slots_grow_to_max_connections(app, broker, distant_url, start_worker, log, pool, expected):
+    options = {"broker_url": distant_url, "broker_transport_options": {"max_connections": 3}}
+    start_worker(pool=pool, slots=30, result_backend=None, **options)
+    publish(app, "work", 400)
+    counts = []
+
+    def count_and_check():
+        counts.append(count_connections(broker))
+        return len(log.read()) == 400
+
+    wait_until(count_and_check, "all jobs have run", 60)
+    # The others are constant by now, so the slots' spare ones are those that go away.
+    busy = counts[-1]
+    wait_until(lambda: count_connections(broker) == busy - expected + 1, "the spare ones close")
+    assert busy - expected + 1 <= IDLE_CONNECTIONS
+
+
+@pytest.mark.parametrize("pool", ["gevent", "threads", "asyncio"])
+def test_a_worker_goes_on_when_redis_takes_no_more_clients(
+    app, broker, distant_url, start_worker, log, pool
+):
+    worker = start_worker(pool=pool, slots=30, broker_url=distant_url, result_backend=None)
+    wait_until(lambda: broker.client.info("clients")["tracking_clients"], "the sidecar watches")
+    with app.connection_for_write() as connection:
+        for number in range(100):
+            app.send_task("work", (str(number),), queue="held", connection=connection)
+    broker.client.config_set("maxclients", 1)
+    broker.client.rename("held", "jobs")
+    assert sorted(map(int, log.wait(100, 60))) == list(range(100))
+    [line] = (each for each in worker.log().splitlines() if "WARNING/" in each and "Cannot" in each)
+    assert "max number of clients reached. The slots go on with the 1" in line
+    assert "lost its lease" not in worker.log()
+
+
+def test_busy_slots_make_room_for_a_sidecar_that_redis_refuses(
+    app, broker, distant_url, start_worker, log
+):
+    publish(app, "work", 3000)
+    worker = start_worker(pool="threads", slots=30, broker_url=distant_url, result_backend=None)
+    table = worker.open_table()
+    wait_until(lambda: table.worker.heartbeat_at and count_connections(broker) >= 16, "growth")
+    wait_until(lambda: len(log.read()) > 500, "the pool is at its limit")
+    # The sidecar's own two places are not enough for it to come back.
+    broker.client.config_set("maxclients", count_connections(broker) - 3)
+    [sidecar] = set(worker.processes()) - {worker.process.pid}
+    os.kill(sidecar, signal.SIGKILL)
+    wait_until(lambda: table.worker.starved_at, "the new sidecar is refused")
+    refused_at = table.worker.starved_at
+    wait_until(lambda: table.worker.heartbeat_at > refused_at, "it renews the lease")
+    assert len(log.read()) < 3000
+    assert "lost its lease" not in worker.log()

@@ -66,6 +66,15 @@ def sentinel(start_redis, app, tmp_path):
 
 
 @pytest.mark.slow
+def test_a_store_keeps_no_connection_to_the_sentinel(sentinel, app):
+    _, watcher = sentinel
+    others = len(watcher.client.client_list())
+    with app.connection_for_read() as connection, closing(open_store(connection)) as store:
+        store.ping()
+        wait_until(lambda: len(watcher.client.client_list()) == others, "it is closed")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ["valkey", "managed", "one_shard", "sentinel"])
 def test_fair_share_and_admin_commands_work(server, request, app, send, start_worker, log, command):
     request.getfixturevalue(server)

@@ -13,14 +13,16 @@ import time
 from asyncio import Future
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.utils.log import get_logger
 from greenlet import GreenletExit, greenlet
 
+from celery_strategies.broker.connection import ConnectFailed
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.slot import Slot
@@ -37,7 +39,7 @@ from celery_strategies.worker.pools.greenlet_bridge import (
     suspend_until_done,
 )
 from celery_strategies.worker.pools.offload import (
-    close_unused_of_thread,
+    end_subscriptions,
     offload_backends,
     offload_publishing,
     publish_off_loop,
@@ -197,8 +199,6 @@ class AsyncDelivery(CancellableDelivery):
 class AsyncPool(CancellablePool):
     """The pool for ``strategies_pool = "asyncio"``."""
 
-    close_backend = staticmethod(close_unused_of_thread)
-
     def on_start(self) -> None:
         """Start the event loop, then the slots."""
         self.loop = coroutines.event_loop.start()
@@ -217,6 +217,14 @@ class AsyncPool(CancellablePool):
         self._cleanup.enter_context(offload_publishing(self.app))
         self.loop.call_soon_threadsafe(offload_backends, self.app)
         return AsyncStorePool(broker, limit - for_threads, worker)
+
+    def close_unused_connections(self, backends: list[Any]) -> None:
+        """Also close those for dropped results, and the one on which the threads of tasks call Redis."""
+        for backend in backends:
+            end_subscriptions(backend)
+        super().close_unused_connections(backends)
+        with suppress(ConnectFailed), self._blocking_stores.acquire() as store:
+            store.close()
 
     def start_slot(self, index: int) -> TaskConsumer:
         """Run the slot with this index in a new greenlet on the event loop."""

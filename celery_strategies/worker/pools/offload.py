@@ -19,7 +19,6 @@ from celery import Celery
 from greenlet import getcurrent
 
 from celery_strategies import patches
-from celery_strategies.broker.unused import close_unused_of_backend
 from celery_strategies.execution import coroutines, django
 from celery_strategies.utils import override_item
 from celery_strategies.worker.pools.greenlet_bridge import await_result
@@ -70,16 +69,17 @@ def publish_off_loop(app: Celery, publish: Callable[[], T]) -> T:
         return publish()
 
     def call() -> T:
-        _end_subscriptions(app.backend)
+        _defer_unsubscribing(app.backend)
+        end_subscriptions(app.backend)
         return publish()
 
     return call_off_loop(publisher_threads, call)
 
 
-def _end_subscriptions(backend: Any) -> None:
-    """Unsubscribe from the results that the event loop has dropped since this thread last published.
+def _defer_unsubscribing(backend: Any) -> None:
+    """Make a thread's backend only note the results that the event loop drops, for :func:`end_subscriptions`.
 
-    The destructor of an ``AsyncResult`` would do that on the loop, where it blocks while the backend is unreachable.
+    The destructor of an ``AsyncResult`` would unsubscribe on the loop, and block it while the backend is unreachable.
     """
     if not hasattr(backend, "on_result_fulfilled"):
         return
@@ -94,17 +94,14 @@ def _end_subscriptions(backend: Any) -> None:
                 unsubscribe(result)
 
         backend.on_result_fulfilled = unsubscribe_or_defer
+
+
+def end_subscriptions(backend: Any) -> None:
+    """Unsubscribe from the results that the event loop has dropped."""
     # Python ignores the errors of a destructor too. They must not fail an unrelated publish.
     with suppress(Exception):
-        while backend.strategies_dropped:
+        while vars(backend).get("strategies_dropped"):
             backend.result_consumer.cancel_for(backend.strategies_dropped.popleft())
-
-
-def close_unused_of_thread(backend: Any) -> None:
-    """Close the unused connections of a thread's result backend, including one for results that were dropped."""
-    if vars(backend).get("strategies_dropped"):
-        _end_subscriptions(backend)
-    close_unused_of_backend(backend)
 
 
 @contextmanager

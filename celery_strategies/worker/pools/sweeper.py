@@ -13,7 +13,7 @@ from celery import Celery
 
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import SPARE_SECONDS, call_later
-from celery_strategies.broker.unused import close_unused_of_backend, close_unused_of_producers
+from celery_strategies.broker.unused import close_unused_of_backend
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import upstream
 from celery_strategies.execution.delivery import TaskDelivery
@@ -35,11 +35,11 @@ class ConnectionSweeper:
 
     Args:
         app: The Celery app.
-        close_backend: Closes the unused connections of a backend.
+        sweep: Is called with the backends, and closes what is unused.
     """
 
-    def __init__(self, app: Celery, close_backend: Callable[[Any], None]) -> None:
-        self._app, self._close_backend = app, close_backend
+    def __init__(self, app: Celery, sweep: Callable[[list[Any]], None]) -> None:
+        self._app, self._sweep = app, sweep
         self._backends: WeakSet[Any] = WeakSet([app.backend])
         #: Guards the set, to which other threads add.
         self._lock = threading.Lock()
@@ -68,16 +68,14 @@ class ConnectionSweeper:
             call_later(SPARE_SECONDS, self._sweep_when_due)
 
     def _sweep_when_due(self) -> None:
-        """Close the unused connections, or wait on if a job has ended since the timer was started."""
+        """Sweep, or wait on if a job has ended since the timer was started."""
         if (delay := self._sweep_at - time.monotonic()) > 0:
             call_later(delay, self._sweep_when_due)
             return
         self._timer_lock.release()
         with self._lock:
             backends = list(self._backends)
-        for backend in backends:
-            self._close_backend(backend)
-        close_unused_of_producers(self._app.pool)
+        self._sweep(backends)
 
 
 class SweepingConsumer(TaskConsumer):

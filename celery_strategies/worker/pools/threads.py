@@ -8,14 +8,14 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
 from billiard.exceptions import WorkerLostError
 from celery.worker import state
 
 from celery_strategies import patches
 from celery_strategies.broker.models import FailureCause, RequeueReason
-from celery_strategies.broker.unused import close_unused_of_backend
+from celery_strategies.broker.unused import close_unused_of_backend, close_unused_of_producers
 from celery_strategies.consumer.outcomes import Aborted, Outcome, Requeued
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import upstream
@@ -35,14 +35,19 @@ class ThreadPool(SlotPool[TaskConsumer]):
 
     signal_safe = False
     delivery_class = TaskDelivery
-    close_backend = staticmethod(close_unused_of_backend)
 
     @cached_property
     def sweeper(self) -> ConnectionSweeper:
-        """Closes the connections that jobs have left open."""
-        sweeper = ConnectionSweeper(self.app, self.close_backend)
+        """Calls :meth:`close_unused_connections` when jobs have stopped coming."""
+        sweeper = ConnectionSweeper(self.app, self.close_unused_connections)
         self._cleanup.enter_context(sweeper.track_backends())
         return sweeper
+
+    def close_unused_connections(self, backends: list[Any]) -> None:
+        """Close what these result backends and the app's producers have open, but do not use."""
+        for backend in backends:
+            close_unused_of_backend(backend)
+        close_unused_of_producers(self.app.pool)
 
     def start_slot(self, index: int) -> TaskConsumer:
         """Run the slot with this index in a new daemon thread."""
