@@ -156,7 +156,6 @@ def run(args: argparse.Namespace) -> None:
             sources[args.against] = export_package(args.against, Path(folder))
         for name in args.names or NAMES:
             if name == "speed":
-                table = format_speeds(args, sources)
+                print(f"{format_speeds(args, sources)}\n", flush=True)
             else:
-                table = format_counts(args, results=name == "results")
-            print(f"{name}\n\n{table}\n", flush=True)
+                print(f"{name}\n\n{format_counts(args, results=name == 'results')}\n", flush=True)

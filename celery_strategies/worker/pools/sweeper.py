@@ -49,7 +49,7 @@ class ConnectionSweeper:
 
     @contextmanager
     def track_backends(self) -> Iterator[None]:
-        """Note the backends that the app creates inside the block."""
+        """Note the backends that the app creates inside the block. Afterwards there are no sweeps."""
         create_backend = upstream.get_backend_factory(self._app)
 
         def create_and_track() -> Any:
@@ -60,6 +60,7 @@ class ConnectionSweeper:
 
         with override_item(vars(self._app), "_get_backend", create_and_track):
             yield
+        self._sweep = lambda _: None  # The app of an embedded worker lives on.
 
     def on_job_end(self) -> None:
         """Plan a sweep, or postpone it."""

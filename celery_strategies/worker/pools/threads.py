@@ -22,7 +22,11 @@ from celery_strategies.execution import upstream
 from celery_strategies.execution.delivery import TaskDelivery
 from celery_strategies.execution.runner import TaskConsumer
 from celery_strategies.worker.pools.base import SlotPool, is_revoking
-from celery_strategies.worker.pools.sweeper import ConnectionSweeper, SweepingConsumer, close_own_backend
+from celery_strategies.worker.pools.sweeper import (
+    ConnectionSweeper,
+    SweepingConsumer,
+    close_own_backend,
+)
 
 T = TypeVar("T")
 
