@@ -5,6 +5,8 @@ Neither ever closes one, so a worker would keep all that its busiest moment has 
 
 from __future__ import annotations
 
+import gc
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from typing import Any
 
@@ -42,6 +44,15 @@ def close_check_connections(connection: Any) -> None:
     """Close what a Kombu connection that only publishes has opened to check its channels. Accepts None."""
     for channel in _get_channels(connection):
         close_unused(channel.async_pool)
+
+
+def close_unused_of_backends(backends: Sequence[Any]) -> None:
+    """Close the unused connections of result backends, including those for results that are garbage."""
+    consumers = (getattr(each, "result_consumer", None) for each in backends)
+    if any(getattr(each, "subscribed_to", None) for each in consumers):
+        gc.collect()  # Only its destructor unsubscribes a result, and an idle process never collects.
+    for backend in backends:
+        close_unused_of_backend(backend)
 
 
 def close_unused_of_backend(backend: Any) -> None:

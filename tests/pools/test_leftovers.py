@@ -106,11 +106,11 @@ def test_alive_fails_while_the_event_loop_is_stuck(clock, make_worker, command):
 def test_a_result_that_the_event_loop_drops_is_unsubscribed_by_its_thread(app, monkeypatch):
     backend, cancelled = app.backend, []
     monkeypatch.setattr(backend.result_consumer, "cancel_for", cancelled.append)
-    offload._end_subscriptions(backend)
+    offload._defer_unsubscribing(backend)
     backend.on_result_fulfilled(SimpleNamespace(id="in a thread"))
     with monkeypatch.context() as patch:
         patch.setattr(coroutines.event_loop, "is_current", lambda: True)
         backend.on_result_fulfilled(SimpleNamespace(id="on the loop"))
     assert cancelled == ["in a thread"]
-    offload._end_subscriptions(backend)
+    offload.end_subscriptions(backend)
     assert cancelled == ["in a thread", "on the loop"]

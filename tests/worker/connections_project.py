@@ -23,5 +23,8 @@ def parent(name: str) -> None:
 
 @app.task(name="async_parent", ignore_result=False)
 async def async_parent(name: str) -> None:
+    """Publish from a thread, and leave the result in a reference cycle."""
     await asyncio.sleep(0.2)
+    garbage: list[object] = [await asyncio.to_thread(app.tasks["add"].delay, 1, 1)]
+    garbage.append(garbage)
     await asyncio.to_thread(write, name)

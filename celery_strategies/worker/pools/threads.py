@@ -15,7 +15,7 @@ from celery.worker import state
 
 from celery_strategies import patches
 from celery_strategies.broker.models import FailureCause, RequeueReason
-from celery_strategies.broker.unused import close_unused_of_backend, close_unused_of_producers
+from celery_strategies.broker.unused import close_unused_of_backends, close_unused_of_producers
 from celery_strategies.consumer.outcomes import Aborted, Outcome, Requeued
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import upstream
@@ -49,8 +49,7 @@ class ThreadPool(SlotPool[TaskConsumer]):
 
     def close_unused_connections(self, backends: list[Any]) -> None:
         """Close what these result backends and the app's producers have open, but do not use."""
-        for backend in backends:
-            close_unused_of_backend(backend)
+        close_unused_of_backends(backends)
         close_unused_of_producers(self.app.pool)
 
     def start_slot(self, index: int) -> TaskConsumer:
