@@ -6,7 +6,6 @@ import math
 import os
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import TypeVar
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
@@ -25,8 +24,6 @@ RETRY_DELAY = 0.1
 FINAL_ACK_TIMEOUT = 5
 #: Seconds after the end of a job from which an idle slot checks that Redis still knows of it.
 RECHECK_DELAY = 5
-#: Seconds after which an idle slot pings Redis. Servers, proxies and firewalls drop connections that stay silent.
-KEEPALIVE_INTERVAL = 60
 
 
 class Slot:
@@ -80,8 +77,8 @@ class Slot:
         wakeup_number = worker.wakeup_number
         is_woken = wakeup_number != worker.answered_wakeup
         state.call_number += 1
-        self._fetched_at = time.monotonic()
-        store = self.stores.idle.get()
+        self._fetched_at, had_job = time.monotonic(), self.table.phases[self.index] >= Phase.FETCHED
+        store = self.stores.get(for_job=had_job)
         try:
             reservation = store.fetch(
                 context.worker_id,
@@ -97,13 +94,12 @@ class Slot:
                 on_timer=self.request_promotion,
             )
         finally:
-            self.stores.idle.put(store)
+            self.stores.put(store)
         self.waiting_queue = None
         if self.pending_ack:
             self.last_ack, self.pending_ack = self.pending_ack, None
         if is_woken and wakeup_number == worker.wakeup_number:
             worker.answered_wakeup = wakeup_number
-        had_job = self.table.phases[self.index] >= Phase.FETCHED
         if had_job:
             self._job_ended_at = self._fetched_at
         if had_job or reservation:
@@ -138,11 +134,11 @@ class Slot:
         deadline = math.inf
         while True:
             try:
-                store = self.stores.idle.get()
+                store = self.stores.get()
                 try:
                     return operation(store)
                 finally:
-                    self.stores.idle.put(store)
+                    self.stores.put(store)
             except REDIS_ERRORS as error:
                 if self.table.worker.stopping and deadline == math.inf:
                     has_started |= self.table.phases[self.index] >= Phase.RUNNING
@@ -184,6 +180,5 @@ class Slot:
         needs_recheck = self._fetched_at < self._job_ended_at + RECHECK_DELAY <= time.monotonic()
         if has_failed_over or needs_recheck or self.should_stop:
             return True
-        with suppress(*REDIS_ERRORS), self.stores.acquire() as store:
-            store.connection.ping_if_idle(KEEPALIVE_INTERVAL)
+        self.stores.keep_alive()
         return False

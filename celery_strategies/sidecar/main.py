@@ -12,7 +12,7 @@ import time
 from collections.abc import Hashable, Iterator
 from contextlib import suppress
 
-from celery_strategies.broker.connection import REDIS_ERRORS, is_read_only
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, is_read_only
 from celery_strategies.broker.models import (
     STARVATION_REMEDY,
     STARVATION_SECONDS,
@@ -253,6 +253,8 @@ class Sidecar:
         context.log_redis_error(error)
         context.dormancy.note_activity()
         self._worker.disconnected_at = time.monotonic()
+        if isinstance(error, ConnectFailed):
+            self._worker.starved_at = time.monotonic()
         if is_read_only(error):
             self._worker.demoted_at = time.monotonic()
         self.waker.disconnect()

@@ -181,7 +181,7 @@ def test_an_idle_slot_keeps_its_connection_open(redis, start, monkeypatch):
     redis.client.config_resetstat()
     assert not idle.worker.slots[0].slot.check_while_idle()
     assert "cmdstat_ping" not in redis.client.info("commandstats")
-    monkeypatch.setattr("celery_strategies.consumer.slot.KEEPALIVE_INTERVAL", 0)
+    monkeypatch.setattr("celery_strategies.broker.pool.KEEPALIVE_INTERVAL", 0)
     assert not idle.worker.slots[0].slot.check_while_idle()
     assert redis.client.info("commandstats")["cmdstat_ping"]["calls"] == 1
 

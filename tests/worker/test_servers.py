@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 from kombu import Connection
@@ -63,6 +64,15 @@ def sentinel(start_redis, app, tmp_path):
     app.conf.broker_url = f"sentinel://127.0.0.1:{watcher.port}"
     app.conf.broker_transport_options = {"master_name": "jobs"}
     return primary, watcher
+
+
+@pytest.mark.slow
+def test_a_store_keeps_no_connection_to_the_sentinel(sentinel, app):
+    _, watcher = sentinel
+    others = len(watcher.client.client_list())
+    with app.connection_for_read() as connection, closing(open_store(connection)) as store:
+        store.ping()
+        wait_until(lambda: len(watcher.client.client_list()) == others, "it is closed")
 
 
 @pytest.mark.slow

@@ -69,16 +69,17 @@ def publish_off_loop(app: Celery, publish: Callable[[], T]) -> T:
         return publish()
 
     def call() -> T:
-        _end_subscriptions(app.backend)
+        _defer_unsubscribing(app.backend)
+        end_subscriptions(app.backend)
         return publish()
 
     return call_off_loop(publisher_threads, call)
 
 
-def _end_subscriptions(backend: Any) -> None:
-    """Unsubscribe from the results that the event loop has dropped since this thread last published.
+def _defer_unsubscribing(backend: Any) -> None:
+    """Make a thread's backend only note the results that the event loop drops, for :func:`end_subscriptions`.
 
-    The destructor of an ``AsyncResult`` would do that on the loop, where it blocks while the backend is unreachable.
+    The destructor of an ``AsyncResult`` would unsubscribe on the loop, and block it while the backend is unreachable.
     """
     if not hasattr(backend, "on_result_fulfilled"):
         return
@@ -93,9 +94,13 @@ def _end_subscriptions(backend: Any) -> None:
                 unsubscribe(result)
 
         backend.on_result_fulfilled = unsubscribe_or_defer
+
+
+def end_subscriptions(backend: Any) -> None:
+    """Unsubscribe from the results that the event loop has dropped."""
     # Python ignores the errors of a destructor too. They must not fail an unrelated publish.
     with suppress(Exception):
-        while backend.strategies_dropped:
+        while vars(backend).get("strategies_dropped"):
             backend.result_consumer.cancel_for(backend.strategies_dropped.popleft())
 
 
