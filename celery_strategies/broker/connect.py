@@ -19,7 +19,6 @@ from celery_strategies.broker.constants import LAYOUT_ERROR, LAYOUT_VERSION
 from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.store import Store
-from celery_strategies.broker.unused import close_sentinels
 from celery_strategies.errors import ImproperlyConfigured, unsupported_broker
 from celery_strategies.settings import Settings
 
@@ -249,7 +248,7 @@ class Broker:
             try:
                 yield channel
             finally:
-                close_sentinels(channel.pool)  # Older versions of Kombu leave them open.
+                _close_sentinels(channel.pool)  # Older versions of Kombu leave them open.
 
     def _connect_kombu(self, server: Connection, timeout: float) -> Connection:
         """Return a new, open Kombu connection to a server. Raise OperationalError if that fails."""
@@ -284,3 +283,19 @@ def get_address(connection: Connection) -> tuple[object, ...]:
     """Return what tells the servers of a failover list apart."""
     info = connection.info()
     return info["hostname"], info["port"], info["virtual_host"]
+
+
+def close_check_connections(connection: Any) -> None:
+    """Close what a Kombu connection that only publishes has opened to check its channels. Accepts None."""
+    # With broker_write_url, the connection may go to another kind of broker.
+    if connection is not None and connection.transport.driver_type == "redis":
+        for channel in list(connection.transport.channels):
+            channel.async_pool.disconnect(inuse_connections=False)
+            _close_sentinels(channel.async_pool)
+
+
+def _close_sentinels(pool: Any) -> None:
+    """Close the connections over which a redis-py pool has asked for the primary, if it has Sentinels."""
+    if manager := getattr(pool, "sentinel_manager", None):
+        for sentinel in manager.sentinels:
+            sentinel.connection_pool.disconnect(inuse_connections=False)

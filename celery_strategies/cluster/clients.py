@@ -113,10 +113,6 @@ class RoutingClient(RetryingClient):
         """Return the pool of the primary that has the command's first key."""
         return self._get_client(command).connection_pool
 
-    def get_shard_pools(self) -> list[redis.ConnectionPool]:
-        """Return the pools of the nodes that the client has reached."""
-        return [client.connection_pool for client in list(self._clients.values())]
-
     def mget(self, keys: Any, *more: Any) -> Any:
         """Return the values of keys in any slots, with one round trip to each primary."""
         keys = [*([keys] if isinstance(keys, str | bytes) else keys), *more]

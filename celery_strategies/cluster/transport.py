@@ -145,10 +145,6 @@ class Channel(_KombuChannel):
         client.failover_timeout = self.cluster.failover_timeout
         return client
 
-    def get_shard_pools(self) -> list[redis.ConnectionPool]:
-        """Return the pools of the other partitions that the channel has reached."""
-        return list(self._partition_pools.values())
-
     def _get_keys(self) -> Keys:
         """Return the names of the keys in the channel's own partition."""
         return Keys(KombuNames(self.global_keyprefix))

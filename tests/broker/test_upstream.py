@@ -1,4 +1,4 @@
-"""Pin the private names of redis-py, Kombu and Celery on which the broker relies."""
+"""Pin the private names of redis-py and Kombu on which the broker relies."""
 
 from __future__ import annotations
 
@@ -42,13 +42,3 @@ def test_an_offline_channel_builds_fanout_messages_without_a_server():
         producer.publish({}, routing_key="task.started", headers={"n": 1})
     [(topic, message)] = buffer.take()
     assert (topic, json.loads(message)["headers"]) == ("/3.events/task.started", {"n": 1})
-
-
-def test_only_a_result_consumer_that_awaits_nothing_is_stopped(app):
-    consumer = app.backend.result_consumer
-    consumer.consume_from("awaited")
-    upstream.stop_unless_subscribed(consumer)
-    assert consumer._pubsub.connection is not None
-    consumer.cancel_for("awaited")
-    upstream.stop_unless_subscribed(consumer)
-    assert (consumer._pubsub.connection is None) == hasattr(consumer, "_locked")

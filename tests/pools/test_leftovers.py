@@ -97,11 +97,11 @@ def test_the_time_for_which_a_loop_is_blocked_grows_until_it_resumes(caplog):
 def test_a_result_that_the_event_loop_drops_is_unsubscribed_by_its_thread(app, monkeypatch):
     backend, cancelled = app.backend, []
     monkeypatch.setattr(backend.result_consumer, "cancel_for", cancelled.append)
-    offload._defer_unsubscribing(backend)
+    offload._end_subscriptions(backend)
     backend.on_result_fulfilled(SimpleNamespace(id="in a thread"))
     with monkeypatch.context() as patch:
         patch.setattr(coroutines.event_loop, "is_current", lambda: True)
         backend.on_result_fulfilled(SimpleNamespace(id="on the loop"))
     assert cancelled == ["in a thread"]
-    offload.end_subscriptions(backend)
+    offload._end_subscriptions(backend)
     assert cancelled == ["in a thread", "on the loop"]

@@ -16,8 +16,6 @@ from tests.support.waiting import wait_until
 BASE_CONNECTIONS = 6
 #: What a worker with slots in its main process has when idle, once it has answered remote control.
 IDLE_CONNECTIONS = BASE_CONNECTIONS + 2
-PROJECT = "tests.worker.connections_project"
-SHARING_POOLS = ("threads", "gevent", "eventlet", "asyncio")
 
 
 @pytest.mark.slow
@@ -87,28 +85,6 @@ def publish(app, task, count):
 
 def count_connections(server):
     return len(server.client.client_list()) - 1
-
-
-@pytest.mark.parametrize("pool", SHARING_POOLS)
-def test_a_worker_gives_back_the_connections_of_a_burst(app, broker, start_worker, log, pool):
-    publish(app, "parent", 60)
-    publish(app, "async_parent", 20)
-    # With needs_wakeup, no slot runs after the burst.
-    worker = start_worker(pool=pool, slots=20, project=PROJECT, needs_wakeup=True)
-    log.wait(80)
-    wait_until(lambda: count_connections(broker) <= IDLE_CONNECTIONS, "they are closed", 30)
-    publish(app, "parent", 20)
-    log.wait(100)
-    assert "ERROR" not in worker.log()
-
-
-@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
-def test_a_green_job_closes_its_result_backend(app, broker, start_worker, log, pool):
-    publish(app, "parent", 20)
-    start_worker(pool=pool, slots=2, project=PROJECT)
-    log.wait(20)
-    # Each slot may have a connection of its own, two for its producer, and two for its backend.
-    assert count_connections(broker) <= IDLE_CONNECTIONS + 2 * 5 + 1
 
 
 @pytest.mark.parametrize(("pool", "expected"), [("gevent", 3), ("threads", 3), ("asyncio", 2)])

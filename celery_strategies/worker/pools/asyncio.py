@@ -13,16 +13,14 @@ import time
 from asyncio import Future
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.utils.log import get_logger
 from greenlet import GreenletExit, greenlet
 
-from celery_strategies.broker.connection import ConnectFailed
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.slot import Slot
@@ -39,12 +37,10 @@ from celery_strategies.worker.pools.greenlet_bridge import (
     suspend_until_done,
 )
 from celery_strategies.worker.pools.offload import (
-    end_subscriptions,
     offload_backends,
     offload_publishing,
     publish_off_loop,
 )
-from celery_strategies.worker.pools.sweeper import SweepingConsumer
 from celery_strategies.worker.pools.threads import CancellableDelivery, CancellablePool
 
 logger = get_logger(__name__)
@@ -218,14 +214,6 @@ class AsyncPool(CancellablePool):
         self.loop.call_soon_threadsafe(offload_backends, self.app)
         return AsyncStorePool(broker, limit - for_threads, worker)
 
-    def close_unused_connections(self, backends: list[Any]) -> None:
-        """Also close those for dropped results, and the one on which the threads of tasks call Redis."""
-        for backend in backends:
-            end_subscriptions(backend)
-        super().close_unused_connections(backends)
-        with suppress(ConnectFailed), self._blocking_stores.acquire() as store:
-            store.close()
-
     def start_slot(self, index: int) -> TaskConsumer:
         """Run the slot with this index in a new greenlet on the event loop."""
         slot = Slot(
@@ -235,7 +223,7 @@ class AsyncPool(CancellablePool):
             sleep=lambda seconds: await_result(asyncio.sleep(seconds)),
         )
         create_delivery = partial(AsyncDelivery, blocking_stores=self._blocking_stores)
-        consumer = SweepingConsumer(self.runner, slot, create_delivery, self.sweeper)
+        consumer = TaskConsumer(self.runner, slot, create_delivery)
 
         def run() -> None:
             coroutines.job_runner.set(run_coroutine)

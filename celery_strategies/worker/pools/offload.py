@@ -69,17 +69,16 @@ def publish_off_loop(app: Celery, publish: Callable[[], T]) -> T:
         return publish()
 
     def call() -> T:
-        _defer_unsubscribing(app.backend)
-        end_subscriptions(app.backend)
+        _end_subscriptions(app.backend)
         return publish()
 
     return call_off_loop(publisher_threads, call)
 
 
-def _defer_unsubscribing(backend: Any) -> None:
-    """Make a thread's backend only note the results that the event loop drops, for :func:`end_subscriptions`.
+def _end_subscriptions(backend: Any) -> None:
+    """Unsubscribe from the results that the event loop has dropped since this thread last published.
 
-    The destructor of an ``AsyncResult`` would unsubscribe on the loop, and block it while the backend is unreachable.
+    The destructor of an ``AsyncResult`` would do that on the loop, where it blocks while the backend is unreachable.
     """
     if not hasattr(backend, "on_result_fulfilled"):
         return
@@ -94,13 +93,9 @@ def _defer_unsubscribing(backend: Any) -> None:
                 unsubscribe(result)
 
         backend.on_result_fulfilled = unsubscribe_or_defer
-
-
-def end_subscriptions(backend: Any) -> None:
-    """Unsubscribe from the results that the event loop has dropped."""
     # Python ignores the errors of a destructor too. They must not fail an unrelated publish.
     with suppress(Exception):
-        while vars(backend).get("strategies_dropped"):
+        while backend.strategies_dropped:
             backend.result_consumer.cancel_for(backend.strategies_dropped.popleft())
 
 

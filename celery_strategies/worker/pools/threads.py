@@ -7,26 +7,20 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Callable
-from functools import cached_property, partial
-from typing import Any, Literal, TypeVar
+from functools import partial
+from typing import Literal, TypeVar
 
 from billiard.exceptions import WorkerLostError
 from celery.worker import state
 
 from celery_strategies import patches
 from celery_strategies.broker.models import FailureCause, RequeueReason
-from celery_strategies.broker.unused import close_unused_of_backends, close_unused_of_producers
 from celery_strategies.consumer.outcomes import Aborted, Outcome, Requeued
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import upstream
 from celery_strategies.execution.delivery import TaskDelivery
 from celery_strategies.execution.runner import TaskConsumer
 from celery_strategies.worker.pools.base import SlotPool, is_revoking
-from celery_strategies.worker.pools.sweeper import (
-    ConnectionSweeper,
-    SweepingConsumer,
-    close_own_backend,
-)
 
 T = TypeVar("T")
 
@@ -40,22 +34,10 @@ class ThreadPool(SlotPool[TaskConsumer]):
     signal_safe = False
     delivery_class = TaskDelivery
 
-    @cached_property
-    def sweeper(self) -> ConnectionSweeper:
-        """Calls :meth:`close_unused_connections` when jobs have stopped coming."""
-        sweeper = ConnectionSweeper(self.app, self.close_unused_connections)
-        self._cleanup.enter_context(sweeper.track_backends())
-        return sweeper
-
-    def close_unused_connections(self, backends: list[Any]) -> None:
-        """Close what these result backends and the app's producers have open, but do not use."""
-        close_unused_of_backends(backends)
-        close_unused_of_producers(self.app.pool)
-
     def start_slot(self, index: int) -> TaskConsumer:
         """Run the slot with this index in a new daemon thread."""
         slot = Slot(self.context, index, self.runner.stores)
-        consumer = SweepingConsumer(self.runner, slot, self.delivery_class, self.sweeper)
+        consumer = TaskConsumer(self.runner, slot, self.delivery_class)
         threading.Thread(target=consumer.run, name=f"Slot-{index + 1}", daemon=True).start()
         return consumer
 
@@ -109,10 +91,7 @@ class CancellablePool(ThreadPool):
 
 
 def trace_in_greenlet(trace: Callable[[], T]) -> T:
-    """Call the tracer, turning SystemExit and the like, which would end the worker, into WorkerLostError.
-
-    Also closes the connections of the greenlet's result backend, which no other job will use.
-    """
+    """Call the tracer, turning SystemExit and the like, which would end the worker, into WorkerLostError."""
     from greenlet import GreenletExit  # Only green pools have this package.
 
     try:
@@ -121,8 +100,6 @@ def trace_in_greenlet(trace: Callable[[], T]) -> T:
         raise
     except BaseException as error:
         raise WorkerLostError(repr(error)) from None
-    finally:
-        close_own_backend()
 
 
 class GreenPool(CancellablePool):
