@@ -10,8 +10,10 @@ import time
 import redis
 from celery import Celery, signals
 
-from benchmarks.workers import STARTS_KEY
 from celery_strategies import checkpoint, last_checkpoint
+
+# Not imported: the modules of the benchmarks may not work with the package of another commit.
+STARTS_KEY = os.environ["BENCHMARK_STARTS_KEY"]
 
 app = Celery("jobs")
 app.conf.update(broker_url=os.environ["BENCHMARK_REDIS"], task_default_queue="jobs")

@@ -59,7 +59,7 @@ def run_worker(
     ]
     command += ["-c", str(slots), "--without-mingle", "--without-gossip", *options]
     env = {**os.environ, "BENCHMARK_REDIS": server.url, "BENCHMARK_SETTINGS": json.dumps(settings)}
-    env["PYTHONPATH"] = str(ROOT)
+    env |= {"PYTHONPATH": str(ROOT), "BENCHMARK_STARTS_KEY": STARTS_KEY}
     log = server.folder / f"{name}.log"
     with closing(ProcessTree(command, log, env, cwd=source)):
         try:
