@@ -32,7 +32,7 @@ NAMES = ("counts", "results", "speed")
 POOLS = ("threads", "gevent", "eventlet", "asyncio", "prefork")
 #: Seconds in which a worker gives back what it no longer needs.
 SETTLE_SECONDS = 2 * SPARE_SECONDS + 2
-BURST_JOBS, BACKLOG_JOBS = 500, 5000
+BURST_JOBS, BACKLOG_JOBS = 500, 3000
 
 
 def get_options(pool: str) -> dict[str, Any]:
@@ -45,11 +45,14 @@ def get_options(pool: str) -> dict[str, Any]:
 
 
 def publish_at_once(server: RedisServer, count: int, task: str, *args: object) -> None:
-    """Make many jobs appear in the queue at the same moment, and leave no connection open."""
+    """Make many jobs appear in the queue at the same moment, and leave no connection open.
+
+    A later call for the same server repeats those jobs, because publishing takes longer than running them.
+    """
     with Celery(broker=server.url, set_as_current=False) as app, app.connection() as connection:
-        for _ in range(count):
+        for _ in range(count - server.client.llen("held")):
             app.send_task(task, args, queue="held", connection=connection)
-    server.client.rename("held", "jobs")
+    server.client.copy("held", "jobs")
 
 
 def is_drained(server: RedisServer) -> bool:
@@ -111,7 +114,6 @@ def run_distant_worker(
 
 def measure_speed(server: RedisServer, task: str) -> float:
     """Return the jobs a second at which an idle worker empties a backlog."""
-    time.sleep(SPARE_SECONDS)
     publish_at_once(server, BACKLOG_JOBS, task)
     began = time.monotonic()
     wait_until(lambda: is_drained(server), "the backlog is gone", 120)
@@ -129,9 +131,10 @@ def format_speeds(args: argparse.Namespace, sources: Mapping[str, Path]) -> str:
                     stack.enter_context(run_distant_worker(pool, args.slots, delay_ms, each))
                     for each in sources.values()
                 ]
-                rounds = [
-                    [measure_speed(each, task) for each in servers] for _ in range(args.rounds)
-                ]
+                rounds = []
+                for _ in range(args.rounds):
+                    time.sleep(SPARE_SECONDS)  # Each round begins with one connection.
+                    rounds.append([measure_speed(each, task) for each in servers])
             speeds = (f"{median(each):,.0f}" for each in zip(*rounds, strict=True))
             ratio = median(each[0] / each[-1] for each in rounds)
             rows.append((f"{pool} -c {args.slots}, {delay_ms} ms", *speeds, f"{ratio:.2f}"))
