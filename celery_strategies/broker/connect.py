@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, Protocol, cast, runtime_checkable
@@ -24,6 +23,8 @@ from celery_strategies.settings import Settings
 
 #: Seconds without a reply after which a connection counts as lost. No script takes nearly as long.
 REPLY_TIMEOUT = 5
+#: With Kombu's own default of 10, short jobs would be a quarter slower if Redis is a millisecond away.
+DEFAULT_MAX_CONNECTIONS = 32
 #: The internal transport option for ``Store.event_prefix``.
 EVENT_PREFIX_OPTION = "_event_prefix"
 #: How the node of a cluster refuses keys. Before version 6, redis-py has the classes only in its cluster client.
@@ -176,10 +177,10 @@ class Broker:
         return self._selection.server_index if self._selection else 0
 
     @property
-    def max_connections(self) -> float:
-        """Kombu's transport option of that name, or its default. As for Kombu, None and 0 set no limit."""
+    def max_connections(self) -> int:
+        """The most connections that the slots of one process may share: Kombu's transport option, if it is set."""
         options = self.servers[0].transport_options or {}
-        return options.get("max_connections", Channel.max_connections) or math.inf
+        return options.get("max_connections") or DEFAULT_MAX_CONNECTIONS
 
     def select_server(self, connection: Connection) -> None:
         """Select the server to which Kombu has connected. Open connections to another one fail at their next call.

@@ -12,6 +12,7 @@ from typing import Protocol
 
 from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, RedisConnection
+from celery_strategies.broker.operations.diagnostics import get_server_info
 from celery_strategies.broker.store import Store
 
 logger = logging.getLogger(__name__)
@@ -22,6 +23,8 @@ TOLERATED_WAIT, WAIT_WINDOW = 0.02, 1
 GROWTH_INTERVAL = 0.01
 #: Seconds for which spare connections outlast the need, and for which none is opened after a failed attempt.
 SPARE_SECONDS = 5
+#: Beyond this share of the server's ``maxclients``, no spare connection is kept. The web processes need the rest.
+MAX_SERVER_SHARE = 0.75
 #: Seconds after which an unused connection gets a PING. Servers, proxies and firewalls drop those that stay silent.
 KEEPALIVE_INTERVAL = 60
 
@@ -61,7 +64,7 @@ class StorePool:
 
     connection_class = RedisConnection
 
-    def __init__(self, broker: Broker, limit: float = 1, shortage: Shortage | None = None) -> None:
+    def __init__(self, broker: Broker, limit: int = 1, shortage: Shortage | None = None) -> None:
         """Create the first store, which connects on first use."""
         self._broker, self._limit, self._shortage = broker, limit, shortage
         self._idle = self._create_queue()
@@ -146,17 +149,15 @@ class StorePool:
                 self._call_later(0, self._grow)
 
     def _grow(self) -> None:
-        """Add a connection, unless that exceeds the limit or Redis refuses it."""
+        """Add a connection, unless that exceeds the limit or Redis has too few left."""
         with self._lock:
             if self._size + self._opening >= self._limit:
                 return
             self._opening += 1
         store = self._broker.open_store(self.connection_class)
-        try:
-            store.ping()
-        except REDIS_ERRORS as error:
+        if refusal := _open_spare(store):
             store.close()
-            self._on_growth_failure(error)
+            self._on_growth_failure(refusal)
             return
         with self._lock:
             self._size, self._opening = self._size + 1, self._opening - 1
@@ -165,7 +166,7 @@ class StorePool:
         if not had_timer:
             self._call_later(SPARE_SECONDS, self._shrink)
 
-    def _on_growth_failure(self, error: Exception) -> None:
+    def _on_growth_failure(self, reason: str) -> None:
         """Postpone the next attempt. Log only the first failure, since the jobs go on."""
         self._next_growth_at = time.monotonic() + SPARE_SECONDS
         with self._lock:
@@ -175,7 +176,7 @@ class StorePool:
             logger.warning(
                 "Cannot open another connection to Redis: %s. The slots go on with the %d that they have. "
                 "The transport option max_connections limits how many they ask for",
-                str(error).rstrip("."),
+                reason,
                 self._size,
             )
 
@@ -201,3 +202,15 @@ class StorePool:
             is_spare = self._size > 1
             self._size -= is_spare
         return is_spare
+
+
+def _open_spare(store: Store) -> str | None:
+    """Connect a store. Return the reason if that fails, or if the server cannot spare the connection."""
+    try:
+        info = get_server_info(store, "clients")
+    except REDIS_ERRORS as error:
+        return str(error).rstrip(".")
+    used, allowed = int(info.get("connected_clients", 0)), int(info.get("maxclients", 0))
+    if allowed and used > MAX_SERVER_SHARE * allowed:
+        return f"{used} of its {allowed} connections are in use"
+    return None

@@ -112,11 +112,19 @@ def test_a_refused_connection_is_logged_once_and_fails_no_call(server, make_pool
 
 
 def test_one_free_place_is_enough_to_connect(server, make_pool):
-    server.client.config_set("maxclients", len(server.client.client_list()) + 2)
-    with keep_busy(pool := make_pool(5), for_job=False) as wait_for_calls:
+    server.client.config_set("maxclients", len(server.client.client_list()) + 1)
+    with keep_busy(make_pool(5), for_job=False) as wait_for_calls:
         wait_for_calls(1)
-    with keep_busy(pool):
-        wait_until(lambda: count_connections(server) == 2, "the last place is used")
+
+
+def test_spare_connections_leave_a_quarter_of_a_small_server_to_others(server, make_pool, caplog):
+    others = len(server.client.client_list())
+    server.client.config_set("maxclients", 8)
+    with keep_busy(make_pool(32)) as wait_for_calls:
+        wait_until(lambda: count_connections(server) == 6 - others, "the pool has grown")
+        wait_for_calls(500)
+        assert count_connections(server) == 6 - others
+    assert "of its 8 connections are in use" in caplog.text
 
 
 def test_busy_slots_give_their_spare_connections_to_the_rest_of_the_worker(server, make_pool):
@@ -158,7 +166,7 @@ def test_slots_that_wait_for_a_silent_server_fail_together(server):
 
 @pytest.mark.parametrize(
     ("options", "limit"),
-    [({}, 10), ({"max_connections": 3}, 3), ({"max_connections": None}, math.inf)],
+    [({}, 32), ({"max_connections": 3}, 3), ({"max_connections": None}, 32)],
 )
-def test_the_limit_is_kombus(options, limit):
+def test_the_limit_is_kombus_option(options, limit):
     assert Broker([Connection("redis://", transport_options=options)]).max_connections == limit

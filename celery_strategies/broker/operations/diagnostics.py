@@ -14,9 +14,9 @@ from celery_strategies.broker.store import Store
 PROBE_QUEUE = "strategies-doctor"
 
 
-def get_server_info(store: Store) -> dict[str, str]:
+def get_server_info(store: Store, *sections: str) -> dict[str, str]:
     """Return the fields of ``INFO``, or none if the server refuses it. A hosted server may leave out some."""
-    [reply] = store.connection.pipeline(("INFO",))
+    [reply] = store.connection.pipeline(("INFO", *sections))
     lines = reply.decode().splitlines() if isinstance(reply, bytes) else []
     return dict(line.split(":", 1) for line in lines if ":" in line)
 

@@ -207,7 +207,7 @@ class AsyncPool(CancellablePool):
         self.context.slot_wakeup = AsyncWakeupPipe(self.loop, self.context.slot_wakeup)
         broker, worker = self.context.broker, self.table.worker
         # The slots and the threads of tasks cannot share connections, so they divide the limit.
-        limit = min(broker.max_connections, self.table.capacity)
+        limit = broker.max_connections
         for_threads = max(1, limit // 3)
         self._blocking_stores = StorePool(broker, for_threads, worker)
         self._cleanup.enter_context(offload_publishing(self.app))
