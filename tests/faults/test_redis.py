@@ -121,11 +121,13 @@ def test_unresponsive_connections_are_replaced(broker, proxy, start_worker, jobs
     worker.wait_for_ping()
 
 
-def test_an_idle_solo_worker_fetches_without_a_wakeup(broker, start_worker):
-    """That keeps a firewall from dropping its connection. In the other pools, the mixin's loop does the same."""
+def test_a_solo_worker_fetches_once_more_after_a_job(broker, start_worker, jobs):
+    """That repeats an ack that a failover has lost. In the other pools, the mixin's loop does the same."""
     start_worker(pool="solo", slots=1)
+    jobs.send()
+    jobs.wait()
     [key] = broker.client.keys("strategies:worker:*")
-    time.sleep(2)  # The wakeups of the start are over.
+    time.sleep(2)  # The wakeups of the start and of the jobs are over.
     last_call = broker.client.hget(key, "0:call_number")
     wait_until(lambda: broker.client.hget(key, "0:call_number") != last_call, "a fetch", 20)
 
