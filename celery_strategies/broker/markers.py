@@ -20,8 +20,8 @@ from celery_strategies.broker.connection import (
     ResponseError,
     pack_commands,
 )
-from celery_strategies.broker.keys import Keys
 from celery_strategies.broker.models import Marker, QueueSpec
+from celery_strategies.broker.store import Store
 
 #: Seconds for which one ``BZPOPMIN`` blocks. The next one puts the worker at the end of the line.
 BLOCK_SECONDS = 30
@@ -37,20 +37,21 @@ class MarkerConnection:
 
     Args:
         broker: The worker's broker.
-        keys: The names of its keys.
+        store: Has the names of its keys, and reads them while this connection blocks.
         queues: The queues whose markers to wait for.
         timeout: The socket timeout, in seconds.
     """
 
     def __init__(
-        self, broker: Broker, keys: Keys, queues: Sequence[QueueSpec], timeout: float
+        self, broker: Broker, store: Store, queues: Sequence[QueueSpec], timeout: float
     ) -> None:
-        self._keys, self._timeout = keys, timeout
+        self._store, self._timeout = store, timeout
+        self._keys = keys = store.keys
         self._markers = {keys.marker(queue.name).encode(): queue for queue in queues}
         self._counters = {keys.last_marker(queue.name).encode(): queue for queue in queues}
         self._lists = {key.encode(): queue for queue in queues for key in keys.kombu_lists([queue])}
-        #: The queues whose next message is this worker's to fetch.
-        self.watched: set[QueueSpec] = set()
+        #: The queues whose next message is this worker's to fetch, each with the number of its marker.
+        self.watched: dict[QueueSpec, int] = {}
         #: The number of the marker that this connection has last popped.
         self._number = 0
         #: The function for each reply that is still to come, and when the last one is overdue.
@@ -82,7 +83,10 @@ class MarkerConnection:
             # Reading a key makes Redis report its next change.
             commands.append(("GET", self._keys.last_marker(watch.name)))
             commands.append(("EXISTS", *self._keys.kombu_lists([watch])))
-            self._callbacks += (partial(self._on_counter, watch), partial(self._on_lists, watch))
+            self._callbacks += (
+                partial(self._watch_if_latest, watch, self._number),
+                partial(self._on_lists, watch),
+            )
         commands.append(("BZPOPMIN", *self._markers, BLOCK_SECONDS))
         self._callbacks.append(self._on_marker)
         self._deadline = time.monotonic() + BLOCK_SECONDS + self._timeout
@@ -143,19 +147,24 @@ class MarkerConnection:
             self._number = int(float(score))
             self._received.append((self._markers[key], Marker(member.decode())))
 
-    def _on_counter(self, queue: QueueSpec, last_number: bytes | None) -> None:
-        if last_number in (None, b"%d" % self._number):  # Otherwise a later marker is on its way.
-            self.watched.add(queue)
+    def _watch_if_latest(self, queue: QueueSpec, number: int, last_number: bytes | None) -> None:
+        if last_number in (
+            None,
+            b"%d" % number,
+        ):  # Otherwise the worker with the later marker takes over.
+            self.watched[queue] = number
 
     def _on_lists(self, queue: QueueSpec, has_messages: bool) -> None:
         if has_messages and queue in self.watched:
-            self.watched.remove(queue)
+            del self.watched[queue]
             self._received.append((queue, Marker.JOB))
 
     def _on_invalidation(self, keys: list[bytes] | None) -> None:
         """Handle a change of keys that this connection has read. After a flush, Redis names no keys."""
         for key in keys or self._lists:
-            if key in self._counters:  # The worker that pops the new marker takes over.
-                self.watched.discard(self._counters[key])
-            else:
+            if key in self._lists:
                 self._on_lists(self._lists[key], has_messages=True)
+            elif (queue := self._counters[key]) in self.watched:
+                # Redis also reports a key of that name in another database, such as that of a staging system.
+                last_number = self._store.connection.execute("GET", key)
+                self._watch_if_latest(queue, self.watched.pop(queue), last_number)

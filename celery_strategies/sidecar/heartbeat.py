@@ -123,7 +123,7 @@ class Heartbeat:
             table,
             context.control_log.options,
             renew_locks=self.can_fetch,
-            is_idle=self.can_fetch and context.dormancy.may_begin(),
+            is_idle=(self.can_fetch or not table.count_slots()) and context.dormancy.may_begin(),
         )
         self._is_dormant = reply.is_dormant
         if reply.is_dormant:

@@ -212,8 +212,9 @@ class Sidecar:
         previous, self._fetch_count = self._fetch_count, context.table.count_fetches()
         if only_after_fetch and self._fetch_count == previous:
             return
-        queues, has_plan = context.control_log.queues, self._worker.promote_at < math.inf
-        # Whoever schedules an earlier job plans its promotion. If that worker dies, no other stays dormant.
+        queues = context.control_log.queues
+        # Whoever schedules an earlier job plans it, or sets a marker. If that worker dies, no other stays dormant.
+        has_plan = self._worker.promote_at < math.inf and self._worker.waits_for_marker
         if self._worker.is_dormant and not context.store.has_work(queues, with_timers=not has_plan):
             return
         work = context.store.find_pending_work(queues, context.tenant_queues)

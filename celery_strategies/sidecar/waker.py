@@ -89,7 +89,7 @@ class Waker:
         context.store.set_markers(dict.fromkeys([*previous, *queues], Marker.WATCH))
         if queues:
             self.connection = MarkerConnection(
-                context.broker, context.store.keys, queues, context.socket_timeout
+                context.broker, context.store, queues, context.socket_timeout
             )
 
     def _take_turn(self, connection: MarkerConnection, now: float) -> None:

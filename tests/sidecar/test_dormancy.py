@@ -9,6 +9,7 @@ import pytest
 
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.operations.workers import get_workers
+from celery_strategies.worker.pools.base import SlotPool
 from tests.support.processes import count_wakeups
 from tests.support.waiting import wait_until
 
@@ -121,6 +122,19 @@ def test_a_worker_with_a_single_active_consumer_queue_is_never_dormant(start, wa
     idle = start(strategies_single_active_consumer=["jobs"])
     wait(idle, 5)
     assert wait(idle, 5).count("heartbeat") == 10
+
+
+def test_a_worker_that_has_scaled_down_to_no_slots_is_dormant_until_a_job_waits(start, send, wait):
+    idle = start()
+    idle.context.table.phases[:] = bytes(4)
+    idle.context.table.worker.target_slots = 0
+    pool = Mock(context=idle.context, table=idle.context.table)
+    wait(idle, 5)
+    assert is_dormant(idle)
+    idle.calls.clear()
+    assert (SlotPool.get_demand(pool), idle.calls) == (0, [])
+    send("a b")
+    assert SlotPool.get_demand(pool) == 2
 
 
 def test_a_closed_connection_ends_the_dormancy(redis, start, wait):

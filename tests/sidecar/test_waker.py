@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from redis import Redis
 
 from celery_strategies.broker.models import Marker
 from celery_strategies.sidecar import waker
@@ -87,6 +88,23 @@ def test_a_queue_is_still_watched_after_a_job_that_a_limit_holds_back(start, occ
     workers = [start(strategies_fair_share=True, strategies_limits={"tenants": {"a": {"to": 1}}})]
     assert occupy(workers, 3, tenant="a") == [1]
     assert occupy(workers, tenant="b") == [2]
+
+
+def test_a_queue_is_still_watched_after_a_large_batch_that_a_limit_holds_back(start, send, occupy):
+    workers = [start(strategies_fair_share=True, strategies_limits={"tenants": {"a": {"to": 1}}})]
+    occupy(workers, tenant="a")
+    send("a " * 150, "jobs", "work", 60, tenant="a")
+    assert occupy(workers, tenant="b") == [2]
+    assert occupy(workers, tenant="c") == [3]
+
+
+def test_a_queue_is_still_watched_after_a_marker_in_another_database(redis, start, occupy):
+    workers = [start()]
+    with Redis(port=redis.port, db=1) as other:  # Redis tracks keys by their names alone.
+        other.incr("strategies:{jobs}:last_marker")
+        other.delete("strategies:{jobs}:last_marker")
+    workers[0].run()
+    assert occupy(workers) == [1]
 
 
 def test_a_paused_queue_wakes_nobody_until_it_is_resumed(start, occupy, command):

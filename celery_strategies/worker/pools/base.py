@@ -211,11 +211,12 @@ class SlotPool(BasePool, Generic[Handle]):
 
     def get_demand(self) -> int:
         """Return this worker's running jobs plus its queues' backlog, plus one if failures are unreported."""
-        if self.table.worker.is_dormant:
-            return 0  # Its idle slots have found no job that may start.
-        backlog = sum(
-            self.context.store.count_backlog(*each).queued for each in self.context.queues
-        )
+        store, queues = self.context.store, list(self.context.queues)
+        if self.table.worker.is_dormant and (
+            self.table.has_idle_slot() or not store.has_work(queues, with_timers=False)
+        ):
+            return 0
+        backlog = sum(store.count_backlog(*each).queued for each in queues)
         return self.table.count_busy() + backlog + self.table.worker.has_unreported_failures
 
     # Celery's pool interface

@@ -195,9 +195,9 @@ local function pop_eligible(queue, priority, options, tag)
 end
 
 -- Classify a bounded number of new messages, so that their tenants compete in this fetch. At most `count` of the
--- lists have any.
+-- lists have any. Returns whether it has classified only a part of some list.
 local function classify_new(queue, priorities, lists, options, count)
-  local classifier, remaining = require('classifier'), SMALL_BACKLOG
+  local classifier, remaining, is_partial = require('classifier'), SMALL_BACKLOG, false
   for i, list in ipairs(lists) do
     local length = commands.call_list('LLEN', list) or 0
     if length > 0 then
@@ -209,11 +209,13 @@ local function classify_new(queue, priorities, lists, options, count)
       end
       local moved = classifier.classify(queue, priority, options, batch_size)
       remaining, count = math.max(MIN_CLASSIFIED, remaining - moved), count - 1
+      is_partial = is_partial or moved > 0 and moved < length
       if count == 0 then
-        return
+        break
       end
     end
   end
+  return is_partial
 end
 
 -- Pop a queue's next job and acquire its limits. `priorities` is a string of digits, and `lists` has Kombu's list for
@@ -232,9 +234,9 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
     return nil
   end
   local list_count = redis.call('EXISTS', unpack(lists))
-  local has_new = list_count > 0
+  local has_new, has_more = list_count > 0, false
   if has_new and options.tenant_header then
-    classify_new(queue, priorities, lists, options, list_count)
+    has_more = classify_new(queue, priorities, lists, options, list_count)
   elseif has_new and require('stock').is_prefetch_full(queue) then
     has_new = false
   elseif not next(options) then
@@ -261,6 +263,9 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
     elseif i == 1 and #lists > 2 and not has_new and not queues.has_subqueues(queue, priorities:sub(2)) then
       return nil -- One command has ruled out the other priorities.
     end
+  end
+  if has_more then
+    queues.wake_worker(queue) -- Behind the jobs that must wait, there may be one that need not.
   end
 end
 
