@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import threading
+from contextlib import suppress
 
 from celery import Celery
 from kombu.clocks import LamportClock
 
+from celery_strategies.broker.connection import ConnectFailed
 from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
@@ -85,5 +87,6 @@ class SlotEventDispatcher:
             self.dispatcher.flush()
             events = self._buffer.take()
         if events:
-            with self._stores.acquire() as store:
+            # An error here would lose a job that is acked and about to run.
+            with suppress(ConnectFailed), self._stores.acquire() as store:
                 store.publish_events(events)
