@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from celery_strategies.broker.connect import validate_server
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.refusals import describe_refusal
 from celery_strategies.broker.store import Store
@@ -31,13 +32,14 @@ class UnsupportedServer(ImproperlyConfigured):
         super().__init__(f"{self.problem}. Hint: {self.hint}")
 
 
-def validate_scripts(store: Store) -> None:
-    """Check that the server runs scripts, and all commands in them. Accept one that refuses writes for a while.
+def probe_server(store: Store) -> None:
+    """Check that the server runs our scripts, and all commands in them. Accept one that refuses writes for a while.
 
     Raises:
-        UnsupportedServer: It does not.
+        ImproperlyConfigured: From ``validate_server``, or an UnsupportedServer.
         ConnectionLost: Redis is unreachable.
     """
+    validate_server(store)
     try:
         # The server may have the script from another user, so that only EVALSHA would be tried.
         store.connection.execute("EVAL", "return", 1, store.keys.nothing)

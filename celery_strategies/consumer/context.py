@@ -15,15 +15,10 @@ from functools import partial
 from kombu import Connection
 from kombu.utils.compat import detect_environment
 
-from celery_strategies.broker.connect import (
-    REPLY_TIMEOUT,
-    Broker,
-    split_failover_list,
-    validate_server,
-)
+from celery_strategies.broker.connect import REPLY_TIMEOUT, Broker, split_failover_list
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
-from celery_strategies.broker.probe import validate_scripts
+from celery_strategies.broker.probe import probe_server
 from celery_strategies.broker.store import Store
 from celery_strategies.ipc.control_log import AddQueue, RemoveQueue
 from celery_strategies.ipc.credentials import CredentialRelay
@@ -178,8 +173,7 @@ class WorkerContext(SlotContext):
         if list(queues.items()) == list(self.queues.items()):
             return
         if not self.queues:  # The server may have been unreachable when the worker started.
-            validate_server(self.store)
-            validate_scripts(self.store)
+            probe_server(self.store)
         self._send_heartbeat(queues)
         for queue in self.queues:
             if queue not in queues:

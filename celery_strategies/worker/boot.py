@@ -16,9 +16,9 @@ from celery.worker import WorkController
 from celery.worker.consumer import Consumer
 
 from celery_strategies import checks
-from celery_strategies.broker.connect import split_failover_list, validate_broker, validate_server
+from celery_strategies.broker.connect import split_failover_list, validate_broker
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.probe import validate_scripts
+from celery_strategies.broker.probe import probe_server
 from celery_strategies.cluster.placement import place_worker
 from celery_strategies.cluster.stores import open_partitions
 from celery_strategies.consumer.queues import validate_queue_names, validate_strategy
@@ -143,8 +143,7 @@ def _validate_redis(app: Celery, settings: Settings) -> None:
             )
         validate_queue_names(app.amqp.queues.values(), settings, connection)
         with closing(open_partitions(connection).default) as store, suppress(ConnectionLost):
-            validate_server(store)
-            validate_scripts(store)
+            probe_server(store)
 
 
 def _validate_start_method(worker: WorkController) -> None:

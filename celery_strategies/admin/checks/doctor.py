@@ -24,7 +24,7 @@ from celery_strategies.broker.connection import ResponseError, is_out_of_memory
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.operations import diagnostics
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
-from celery_strategies.broker.probe import UnsupportedServer, validate_scripts
+from celery_strategies.broker.probe import UnsupportedServer, probe_server
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.broker.refusals import describe_refusal
 from celery_strategies.checks.registry import Finding, Scope, register, remove_silenced, run
@@ -151,7 +151,7 @@ def _check_workers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> lis
 @register("probe")
 def _check_commands(store: PartitionStore) -> Iterator[Finding]:
     """Raise UnsupportedServer unless Redis accepts the commands that workers use. The other checks need them too."""
-    validate_scripts(store)
+    probe_server(store)
     try:
         diagnostics.probe_worker_commands(store)
     except ResponseError as error:
