@@ -5,7 +5,7 @@ others need a snapshot of all queues. ``status`` runs ``jobs``.
 
 - ``app``: the app, its settings, and a worker's options
 - ``server``: the store of one server
-- ``stock``: the queues that have tenants, and a function that polls the stock workers
+- ``stock``: the names of the queues to check, and a function that polls the stock workers
 - ``jobs``: a snapshot
 - ``workers``: the store and the snapshot of one server, and that function
 - ``fleet``: the app, its settings, the store and a snapshot

@@ -10,7 +10,8 @@ from typing import TextIO
 import click
 from click.core import ParameterSource
 
-from celery_strategies.admin import Client, run_checks, simulate_strategy
+from celery_strategies.admin import Client, simulate_strategy
+from celery_strategies.admin.checks.doctor import Checker
 from celery_strategies.admin.formatting import format_count, format_duration, format_fraction
 from celery_strategies.admin.recording import record_jobs
 from celery_strategies.cli.options import (
@@ -28,7 +29,7 @@ from celery_strategies.cli.output import (
     show_progress,
 )
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.settings import Settings, load_settings, read_settings
+from celery_strategies.settings import Settings, load_settings
 from celery_strategies.simulation.replay import compare_disciplines, read_log
 
 
@@ -40,16 +41,15 @@ def doctor(context: CLIContext, as_json: bool) -> None:
 
     Exits with 1 if jobs could be lost or cannot run.
     """
-    found = run_checks(context.app, include_silenced=True)
-    silenced = read_settings(context.app.conf)[0].silenced_checks
-    findings = [each for each in found if each.check not in silenced]
+    checker = Checker(context.app)
+    findings = checker.run()
     if as_json:
         print_json(findings)
     else:
         print_findings(findings)
         if not findings:
             click.echo("No problems found.")
-    if count := len(found) - len(findings):
+    if count := checker.silenced_count:
         summary = f"{format_count(count, 'finding')} silenced by strategies_silenced_checks."
         click.echo(summary, err=as_json)
     if any(finding.is_error for finding in findings):

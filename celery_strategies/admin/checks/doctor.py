@@ -42,10 +42,8 @@ from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_se
 
 #: How many messages of a list are read to find its largest tenant.
 SAMPLE_SIZE = 100
-#: About how many connections a worker has besides those of its slots.
+#: About how many connections a worker has besides those of its slots, which need one in each process.
 WORKER_CONNECTIONS = 9
-#: The pools whose slots share connections, and so can do with one.
-SHARING_POOLS = ("threads", "gevent", "eventlet", "asyncio")
 MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers with more slots each"
 #: From this share of ``maxmemory`` on, the largest backlog is named. A server that refuses jobs hovers around 1.
 FULL_SHARE = 0.95
@@ -53,17 +51,16 @@ FULL_SHARE = 0.95
 POLL_INTERVAL = 60
 
 
-def run_checks(app: Celery, *, include_silenced: bool = False) -> list[Finding]:
+def run_checks(app: Celery) -> list[Finding]:
     """Check an app's settings, its Redis server and its queues.
 
     Args:
         app: The Celery app.
-        include_silenced: Whether to ignore ``strategies_silenced_checks``.
 
     Returns:
-        The problems, errors first. An unusable broker is a finding, not an exception.
+        The problems that are not silenced, errors first. An unusable broker is a finding, not an exception.
     """
-    return Checker(app).run(include_silenced=include_silenced)
+    return Checker(app).run()
 
 
 class Checker:
@@ -74,10 +71,10 @@ class Checker:
         self.settings, self._errors = read_settings(app.conf)
         self._stock_workers: dict[str, set[str]] = {}
         self._next_poll = 0.0
+        #: How many findings the last run has left out.
+        self.silenced_count = 0
 
-    def run(
-        self, snapshot: Snapshot | None = None, *, include_silenced: bool = False
-    ) -> list[Finding]:
+    def run(self, snapshot: Snapshot | None = None) -> list[Finding]:
         """Return the problems, errors first. Without a snapshot, take one, and also run the probes."""
         of_app, found = self._app_findings, list[Finding]()
         try:
@@ -90,11 +87,11 @@ class Checker:
             is_crowded = "max number of clients" in str(error)
             hint = MAX_CLIENTS_HINT if is_crowded else "check broker_url and the server"
             found.append(Finding("broker", str(error), hint))
-        found += of_app
-        if not include_silenced:
-            found = remove_silenced(found, self.settings)
+        found = list(dict.fromkeys(found + of_app))
+        shown = remove_silenced(found, self.settings)
+        self.silenced_count = len(found) - len(shown)
         # What concerns a queue, a tenant or a task is more urgent than a lasting matter of configuration.
-        return sorted(dict.fromkeys(found), key=lambda each: (not each.is_error, not each.target))
+        return sorted(shown, key=lambda each: (not each.is_error, not each.target))
 
     @cached_property
     def _app_findings(self) -> list[Finding]:
@@ -180,7 +177,7 @@ def _check_connections(store: PartitionStore, snapshot: Snapshot, _: Poll) -> It
     """Warn if the server has too few connections left for a deploy that starts new workers before the old ones stop."""
     info = diagnostics.get_server_info(store)
     needed = sum(
-        WORKER_CONNECTIONS + (1 if each.pool in SHARING_POOLS else each.slots)
+        WORKER_CONNECTIONS + (each.slots if each.pool == "prefork" else 1)
         for each in snapshot.workers
         if each.is_alive
     )
