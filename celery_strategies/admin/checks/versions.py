@@ -13,47 +13,45 @@ from packaging.utils import canonicalize_name
 
 from celery_strategies.checks.registry import Finding
 
-#: The package, the first version without the bug, the bug, and a way around it. Stock workers have these bugs too.
+#: The package, the first version without the bug, the bug, a way around it, and what the upgrade brings along.
+#: Stock workers have these bugs too.
 KNOWN_BUGS = (
     (
         celery,
         (5, 5),
         "has no soft shutdown, and can stop answering remote control after a reconnect",
         "stop workers with SIGTERM, and restart one that does not answer",
+        "celery~=5.5.0 kombu~=5.5.0 billiard>=4.2.1",
     ),
     (
         kombu,
         (5, 7),
         "does not notice a silent remote control connection, so revokes can be missed",
         "use `celery strategies jobs cancel` in place of revoke",
+        "celery~=5.7.0 kombu~=5.7.0 billiard>=4.3.2 amqp>=5.4.2 redis>=6.1 click>=8.3.1 python-dateutil==2.9.0.post0",
     ),
 )
-#: What each upgrade brings along. Kombu checks the version of redis-py only when it connects.
-UPGRADES = {
-    "celery 5.5": "celery~=5.5.0 kombu~=5.5.0 billiard>=4.2.1",
-    "celery 5.7": (
-        "celery~=5.7.0 kombu~=5.7.0 billiard>=4.3.2 amqp>=5.4.2 redis>=6.1 click>=8.3.1 python-dateutil==2.9.0.post0"
-    ),
-}
 
 
 def check_versions() -> Iterator[Finding]:
     """Yield a warning for each bug of the installed versions that affects workers."""
-    for package, fixed_in, problem, workaround in KNOWN_BUGS:
+    for package, fixed_in, problem, workaround, upgrade in KNOWN_BUGS:
         if package.VERSION[:2] < fixed_in:
+            obstacle = _find_obstacle(upgrade)
             version = ".".join(map(str, fixed_in))
+            hint = f"{workaround}. {obstacle}" if obstacle else f"upgrade to celery {version}"
             message = f"{package.__name__} {package.__version__} {problem}"
-            yield Finding.warning("versions", message, _advise(f"celery {version}", workaround))
+            yield Finding.warning("versions", message, hint)
 
 
-def _advise(upgrade: str, workaround: str) -> str:
-    """Recommend an upgrade, or else name the package that forbids it."""
-    needs = {need.name: need for need in map(Requirement, UPGRADES[upgrade].split())}
+def _find_obstacle(upgrade: str) -> str | None:
+    """Name an installed package that forbids one of these requirements, if there is one."""
+    needs = {need.name: need for need in map(Requirement, upgrade.split())}
     for owner, pin in _find_pins():
         need = needs.get(canonicalize_name(pin.name))
         if need and owner not in needs and not _overlap(need, pin):
-            return f"{workaround}. The fix needs {need}, but {owner} requires {pin.name}{pin.specifier}"
-    return f"upgrade to {upgrade}"
+            return f"The fix needs {need}, but {owner} requires {pin.name}{pin.specifier}"
+    return None
 
 
 def _find_pins() -> Iterator[tuple[str, Requirement]]:
