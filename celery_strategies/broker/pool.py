@@ -69,7 +69,7 @@ class StorePool:
         self._broker, self._limit, self._shortage = broker, limit, shortage
         self._idle = self._create_queue()
         self._idle.put(broker.open_store(self.connection_class))
-        #: Guards the two counts and the flag. It is never held during a wait.
+        #: Guards the counts of stores and the flags. It is never held during a wait.
         self._lock = threading.Lock()
         self._size, self._opening, self._has_timer = 1, 0, False
         self._waited = self._window_end = self._needed_at = self._next_growth_at = 0.0
@@ -98,9 +98,8 @@ class StorePool:
 
     def put(self, store: Store) -> None:
         """Return a store. A spare one is dropped if it has lost its connection, or the worker is short of those."""
-        is_unwanted = self._size > 1 and (not store.connection.is_open() or self._is_short())
-        if is_unwanted and self._remove_spare():
-            store.close()
+        if self._size > 1 and (not store.connection.is_open() or self._is_short()):
+            self._close_unless_last(store)
         else:
             self._idle.put(store)
 
@@ -135,8 +134,7 @@ class StorePool:
 
     def _is_short(self) -> bool:
         """Return whether another part of the worker has lately failed to connect."""
-        starved_at = self._shortage.starved_at if self._shortage else 0
-        return starved_at > 0 and time.monotonic() < starved_at + SPARE_SECONDS
+        return bool(self._shortage and time.monotonic() < self._shortage.starved_at + SPARE_SECONDS)
 
     def _grow_if_needed(self, now: float) -> None:
         """Start to open another connection if jobs have waited too long."""
@@ -184,24 +182,23 @@ class StorePool:
         """Close the idle spare connections if they have not been needed lately. Run again while any are left."""
         delay = self._needed_at + SPARE_SECONDS - time.monotonic()
         with suppress(Empty):
-            while delay <= 0:
-                store = self._idle.get_nowait()
-                if not self._remove_spare():
-                    self._idle.put(store)
-                    break
-                store.connection.flush()  # Task events may still be on their way.
-                store.close()
+            while delay <= 0 and self._size > 1:
+                self._close_unless_last(self._idle.get_nowait())
         with self._lock:
             has_spares = self._has_timer = self._size > 1
         if has_spares:
             self._call_later(delay if delay > 0 else SPARE_SECONDS, self._shrink)
 
-    def _remove_spare(self) -> bool:
-        """Count one store less and return True, unless it is the last."""
+    def _close_unless_last(self, store: Store) -> None:
+        """Remove a store from the pool, or make it idle if there is no other."""
         with self._lock:
             is_spare = self._size > 1
             self._size -= is_spare
-        return is_spare
+        if is_spare:
+            store.connection.flush()  # Task events may still be on their way.
+            store.close()
+        else:
+            self._idle.put(store)
 
 
 def _open_spare(store: Store) -> str | None:
