@@ -55,7 +55,7 @@ class Slot:
         self.last_ack: DeliveryTag | None = None
         #: The queue for which the last job has yielded. The next fetch tries it first, unless ranks decide.
         self.waiting_queue: str | None = None
-        #: When the last fetch began, and the last one that ended a job. In ``time.monotonic()`` seconds.
+        #: When the last fetch began, and when the last fetch after a job did. In ``time.monotonic()`` seconds.
         self._fetched_at = self._job_ended_at = -math.inf
 
     @property
@@ -164,9 +164,7 @@ class Slot:
 
     def wait_for_work(self, timeout: float) -> bool:
         """Sleep until a job may be available, for up to *timeout* seconds. Return whether the slot must fetch."""
-        if (
-            timeout > 0
-        ):  # Wait until a multiple of it, so that a process wakes once for all of its slots.
+        if timeout > 0:  # Until a multiple of it, so that a process wakes once for all slots.
             timeout -= time.monotonic() % timeout
         return self.context.slot_wakeup.wait(timeout) or self.check_while_idle()
 

@@ -18,7 +18,7 @@ MIN_TIMER_INTERVAL = 1
 
 
 def get_interval(worker: WorkerState, usual: float) -> float:
-    """Return the seconds until the next run of a timer in the main thread, which the end of a dormancy cannot wake."""
+    """Return the interval for a timer of the main thread. The end of a dormancy does not shorten a wait for it."""
     return max(usual, MIN_TIMER_INTERVAL) if worker.is_dormant else usual
 
 
@@ -46,9 +46,8 @@ class Dormancy:
         """Make the worker dormant, unless it has been active meanwhile."""
         self.ended.drain(4096)
         self._worker.is_dormant = True
-        if (
-            not self.may_begin()
-        ):  # Only now, because a slot that has just fetched did not see the flag.
+        # After the flag is set, because a slot that has fetched a moment ago has not seen it.
+        if not self.may_begin():
             self.end()
 
     def note_activity(self) -> None:

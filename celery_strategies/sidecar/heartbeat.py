@@ -76,8 +76,6 @@ class Heartbeat:
         #: Whether a slot was able to fetch at the last heartbeat.
         self.can_fetch = False
         self._sent_at = 0.0
-        #: Whether the last heartbeat has planned the next one for a dormant worker.
-        self._is_dormant = False
         self._is_first = True
         self._reported_stopping = False
         self._reported_locks: LockState | None = None
@@ -90,7 +88,7 @@ class Heartbeat:
         Shortens the interval when a dormancy has ended, so that a new job has a whole lease.
         """
         worker, interval = self._context.table.worker, self._context.info.heartbeat_interval
-        if self._is_dormant and not worker.is_dormant:
+        if not worker.is_dormant:
             self.next_run = min(self.next_run, self._sent_at + interval)
         return now >= self.next_run or worker.stopping != self._reported_stopping
 
@@ -125,13 +123,12 @@ class Heartbeat:
             renew_locks=self.can_fetch,
             is_idle=self.can_fetch and context.dormancy.may_begin(),
         )
-        self._is_dormant = reply.is_dormant
         if reply.is_dormant:
             context.dormancy.begin()
         else:
             context.dormancy.end()
         table.worker.heartbeat_at = now
-        if is_ready:  # Until then, a readiness probe is waiting for the next heartbeat.
+        if is_ready:  # Until then, the worker is shown as starting, and renews no locks.
             # Workers that start or reconnect together must not stay in step.
             spread = random.uniform(MIN_HEARTBEAT_INTERVAL, reply.interval)
             self.next_run = now + (spread if self._is_first else reply.interval)

@@ -105,7 +105,7 @@ class Sidecar:
         return os.getppid() == self.context.info.pid and not self._worker.stopped
 
     def _start_over(self) -> None:
-        """Wake a slot, and make a heartbeat due at once."""
+        """End the dormancy, wake a slot, and make a heartbeat due at once."""
         self.context.dormancy.note_activity()
         self.heartbeat.on_connect()
         # If Redis keeps refusing one of the duties, the sidecar connects again and again, but waits for no marker.
@@ -213,7 +213,8 @@ class Sidecar:
         if only_after_fetch and self._fetch_count == previous:
             return
         queues, has_plan = context.control_log.queues, self._worker.promote_at < math.inf
-        # Whoever schedules an earlier job plans its promotion. If that worker dies, no other stays dormant.
+        # With a promotion planned, timers are no news. The worker that schedules an earlier job promotes it, and if
+        # that worker dies, the end of its lease ends this dormancy.
         if self._worker.is_dormant and not context.store.has_work(queues, with_timers=not has_plan):
             return
         work = context.store.find_pending_work(queues, context.tenant_queues)
@@ -251,7 +252,6 @@ class Sidecar:
         """Log a failed call, disconnect, and wait before the next attempt."""
         context = self.context
         context.log_redis_error(error)
-        context.dormancy.note_activity()
         self._worker.disconnected_at = time.monotonic()
         if isinstance(error, ConnectFailed):
             self._worker.starved_at = time.monotonic()
