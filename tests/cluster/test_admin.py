@@ -335,7 +335,7 @@ def test_doctor_says_what_it_cannot_check_on_a_cluster(
         register(store(name), name)
     output = command("doctor")
     assert "Redis refuses CONFIG" in output
-    assert "partition a: cannot check the version" in output
+    assert "partition a: cannot check the role" in output
 
 
 def test_a_queue_that_was_resumed_elsewhere_returns_to_its_partition_unpaused(
