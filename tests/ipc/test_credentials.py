@@ -50,6 +50,13 @@ def test_the_previous_credentials_are_used_if_the_provider_fails_or_the_main_pro
     assert relay.request(Mock()) == (None, "old")
 
 
+def test_a_request_wakes_a_main_process_that_sleeps(relay):
+    def wake():
+        relay.answer(lambda: Credentials("user", "token"))
+
+    assert relay.request(wake) == ("user", "token")
+
+
 def test_a_server_without_a_provider_has_the_credentials_of_its_url():
     broker = Broker([Connection("redis://user:secret@127.0.0.1:1/0")])
     assert broker.fetch_credentials() == ("user", "secret")

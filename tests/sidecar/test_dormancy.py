@@ -133,6 +133,19 @@ def test_a_closed_connection_ends_the_dormancy(redis, start, wait):
     assert not is_dormant(idle)
 
 
+def test_a_job_wakes_the_sidecar_and_the_background_threads_until_the_next_dormancy(
+    start, send, wait
+):
+    idle = start()
+    pipes = idle.context.dormancy.ended, idle.context.sidecar_wakeup
+    for _ in range(2):
+        wait(idle, 5)
+        assert [each.is_pending() for each in pipes] == [False, False]
+        send("a")
+        idle.step(0)
+        assert [each.is_pending() for each in pipes] == [True, True]
+
+
 def test_a_job_that_is_fetched_during_the_heartbeat_ends_the_dormancy(start, send, wait):
     idle = start()
     wait(idle, 1.5)
