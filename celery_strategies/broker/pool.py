@@ -12,7 +12,6 @@ from typing import Protocol
 
 from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, RedisConnection
-from celery_strategies.broker.operations.diagnostics import get_server_info
 from celery_strategies.broker.store import Store
 
 logger = logging.getLogger(__name__)
@@ -204,7 +203,7 @@ class StorePool:
 def _open_spare(store: Store) -> str | None:
     """Connect a store. Return the reason if that fails, or if the server cannot spare the connection."""
     try:
-        info = get_server_info(store, "clients")
+        info = store.get_server_info("clients")
     except REDIS_ERRORS as error:
         return str(error).rstrip(".")
     used, allowed = int(info.get("connected_clients", 0)), int(info.get("maxclients", 0))

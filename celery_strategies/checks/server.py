@@ -9,7 +9,6 @@ from typing import Any
 from celery import Celery
 from kombu.exceptions import KombuError
 
-from celery_strategies.broker.operations import diagnostics
 from celery_strategies.broker.store import Store
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.errors import truncate_line
@@ -33,7 +32,7 @@ OUT_OF_MEMORY = Finding(
 @register("server")
 def check_server(store: Store) -> Iterator[Finding]:
     """Check the server's role, eviction policy, disk and memory."""
-    if not (info := diagnostics.get_server_info(store)):
+    if not (info := store.get_server_info()):
         message = "cannot check the role, eviction policy, disk and connections, because Redis refuses INFO"
         hint = "allow INFO, or make sure that maxmemory-policy is noeviction"
         yield Finding.warning("server", message, hint)
@@ -63,7 +62,7 @@ def get_memory_share(info: Mapping[str, str]) -> float:
 @register("server")
 def check_persistence(store: Store) -> Iterator[Finding]:
     """Warn about a server with neither an append-only file nor a replica. Many hosts offer only the latter."""
-    info = diagnostics.get_server_info(store)
+    info = store.get_server_info()
     if info.get("aof_enabled") == "0" and info.get("connected_slaves", "0") == "0":
         message = "Redis has appendonly no: a crash loses all jobs since its last snapshot"
         yield Finding.warning("persistence", message, "set appendonly to yes")

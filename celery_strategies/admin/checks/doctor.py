@@ -175,7 +175,7 @@ def _check_keys(store: PartitionStore) -> Iterator[Finding]:
 @register("workers")
 def _check_connections(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
     """Warn if the server has too few connections left for a deploy that starts new workers before the old ones stop."""
-    info = diagnostics.get_server_info(store)
+    info = store.get_server_info()
     needed = sum(
         WORKER_CONNECTIONS + (each.slots if each.pool == "prefork" else 1)
         for each in snapshot.workers
@@ -193,7 +193,7 @@ def _check_connections(store: PartitionStore, snapshot: Snapshot, _: Poll) -> It
 @register("workers")
 def _check_room(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
     """Name the largest backlog of a full server. Workers cannot drain it if the server also stores their results."""
-    share = get_memory_share(diagnostics.get_server_info(store))
+    share = get_memory_share(store.get_server_info())
     sizes = {
         name: each.counts.backlog + each.counts.scheduled for name, each in snapshot.queues.items()
     }

@@ -14,13 +14,6 @@ from celery_strategies.broker.store import Store
 PROBE_QUEUE = "strategies-doctor"
 
 
-def get_server_info(store: Store, *sections: str) -> dict[str, str]:
-    """Return the fields of ``INFO``, or none if the server refuses it. A hosted server may leave out some."""
-    [reply] = store.connection.pipeline(("INFO", *sections))
-    lines = reply.decode().splitlines() if isinstance(reply, bytes) else []
-    return dict(line.split(":", 1) for line in lines if ":" in line)
-
-
 def requires_full_coverage(store: Store) -> bool | None:
     """Return whether a cluster stops when one shard is down. None if ``CONFIG`` is refused, as managed services do."""
     [reply] = store.connection.pipeline(("CONFIG", "GET", "cluster-require-full-coverage"))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import starmap
@@ -62,11 +61,16 @@ class BaseStore:
         """Raise ConnectionLost if the server does not answer, or ResponseError if it refuses to."""
         self.connection.execute("PING")
 
+    def get_server_info(self, *sections: str) -> dict[str, str]:
+        """Return the fields of ``INFO``, or none if the server refuses it. A hosted server may leave out some."""
+        [reply] = self.connection.pipeline(("INFO", *sections))
+        lines = reply.decode().splitlines() if isinstance(reply, bytes) else []
+        return dict(line.split(":", 1) for line in lines if ":" in line)
+
     def get_maxmemory(self) -> int | None:
         """Return the server's ``maxmemory`` in bytes: 0 if it has no limit, and None if it does not tell."""
-        [info] = self.connection.pipeline(("INFO", "memory"))
-        match = isinstance(info, bytes) and re.search(rb"\nmaxmemory:(\d+)", info)
-        return int(match[1]) if match else None
+        maxmemory = self.get_server_info("memory").get("maxmemory")
+        return None if maxmemory is None else int(maxmemory)
 
     def scan_items(
         self, command: Literal["HSCAN", "ZSCAN"], key: str
