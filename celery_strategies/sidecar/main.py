@@ -59,6 +59,8 @@ class Sidecar:
         self._worker.needs_promotion = True
         self._poll_at = 0.0
         self._fetch_count = 0
+        #: Whether the last poll has found waiting jobs.
+        self._has_jobs = False
         self._maintained_at = -math.inf
         self._next_starvation_log: dict[str, float] = {}
         #: The queues that may have unclassified messages.
@@ -139,10 +141,11 @@ class Sidecar:
 
     def _start_periodic_work(self, now: float, reply: HeartbeatReply) -> None:
         """Start the work whose interval has passed."""
-        if reply.needs_refresh or self.recoverer.is_due(now, reply.interval):
-            self._operations.setdefault(
-                "repair", self.recoverer.run_periodic_repairs(now, reply.interval)
-            )
+        usual = min(reply.interval, self.context.info.heartbeat_interval)
+        # A dormant worker saves on repairs only if no job waits, since it may be waiting for one of them.
+        is_due = self.recoverer.is_due(now, usual if self._has_jobs else reply.interval)
+        if reply.needs_refresh or is_due:
+            self._operations.setdefault("repair", self.recoverer.run_periodic_repairs(now, usual))
         for_queues = min(len(self.context.queue_names) * SECONDS_PER_QUEUE, MAX_INTERVAL_FOR_QUEUES)
         interval = max(MAINTENANCE_INTERVAL, for_queues)
         if reply.is_dormant and self._worker.active_at < self._maintained_at:
@@ -217,8 +220,10 @@ class Sidecar:
         # marker, and if that worker dies, the end of its lease ends this dormancy.
         has_plan = self._worker.promote_at < math.inf and self._worker.waits_for_marker
         if self._worker.is_dormant and not context.store.has_work(queues, with_timers=not has_plan):
+            self._has_jobs = False
             return
         work = context.store.find_pending_work(queues, context.tenant_queues)
+        self._has_jobs = work.has_jobs
         if work.has_unreported_failures:
             self._worker.has_unreported_failures = True
         # A marker may be lost, and none is set when a lock expires.

@@ -59,6 +59,17 @@ def test_a_dormant_worker_still_does_its_maintenance(start, wait):
     assert wait(idle, 305).count("maintain_queues") == 1
 
 
+def test_limits_are_checked_as_often_as_ever_while_a_job_waits(redis, start, send, wait, command):
+    # That check takes a lock back from a job that has long waited with it.
+    idle = start(strategies_fair_share=True)
+    command("pause --queue jobs")
+    send("a", tenant="a")
+    wait(idle, 15)
+    assert is_dormant(idle)
+    assert wait(idle, 60).count("prune_running") == 6
+    assert redis.client.pttl("strategies:running_pruned") <= 10_000, "others may check, too"
+
+
 def test_a_job_starts_at_once_and_with_a_whole_lease(start, send, wait, clock):
     idle = start()
     while not is_dormant(idle):
