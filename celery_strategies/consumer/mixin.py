@@ -186,12 +186,14 @@ class StrategyConsumerMixin(ConsumerMixin):
     def consume_one(self) -> bool:
         """Fetch, process and settle one job. Return False if the slot has to wait for work, or must stop."""
         slot = self._slot
+        # Before the replay, or the first fetch might know only some of the worker's queues.
+        is_starting = slot.table.worker.starting
         slot.context.control_log.replay(self._apply_command)
         if slot.should_stop:
             self._on_slot_idle()
             self._should_stop = True
             return False
-        if slot.table.worker.starting:
+        if is_starting:
             slot.set_phase(Phase.IDLE)
             has_worked = False
         else:

@@ -130,3 +130,22 @@ def test_a_debounced_job_does_not_wait_for_a_later_eta(app, start, send, log, cl
         idle.run()
         clock.advance(0.03)
     assert log.read() == ["soon"]
+
+
+def test_the_first_fetch_follows_every_command_from_before_the_worker_was_ready(
+    make_worker, send, log, monkeypatch
+):
+    worker = make_worker()
+    state, control_log = worker.context.table.worker, worker.context.control_log
+    replay = control_log.replay
+
+    def become_ready_meanwhile(apply):
+        replay(apply)
+        state.starting = False  # The main process may have added queues, too.
+
+    monkeypatch.setattr(control_log, "replay", become_ready_meanwhile)
+    state.starting = True
+    send("a")
+    assert not worker.step()
+    assert worker.step()
+    assert log.read() == ["a"]
