@@ -4,7 +4,7 @@ counts    when idle, at the peak of a burst of jobs that publish others, and som
 results   the same with a result backend on that Redis
 speed     jobs a second in a backlog, beginning with one connection, with and without 1 ms to Redis
 
-Stock Celery has no asyncio pool, so that is compared with its threads. Everything takes about ten minutes.
+Stock Celery has no asyncio pool, so that is compared with its threads. Everything takes about half an hour.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ NAMES = ("counts", "results", "speed")
 POOLS = ("threads", "gevent", "eventlet", "asyncio", "prefork")
 #: Seconds in which a worker gives back what it no longer needs.
 SETTLE_SECONDS = 2 * SPARE_SECONDS + 2
-BURST_JOBS, BACKLOG_JOBS = 500, 3000
+BURST_JOBS = 500
 
 
 def get_options(pool: str) -> dict[str, Any]:
@@ -112,12 +112,12 @@ def run_distant_worker(
             yield server
 
 
-def measure_speed(server: RedisServer, task: str) -> float:
+def measure_speed(server: RedisServer, task: str, count: int) -> float:
     """Return the jobs a second at which an idle worker empties a backlog."""
-    publish_at_once(server, BACKLOG_JOBS, task)
+    publish_at_once(server, count, task)
     began = time.monotonic()
     wait_until(lambda: is_drained(server), "the backlog is gone", 120)
-    return BACKLOG_JOBS / (time.monotonic() - began)
+    return count / (time.monotonic() - began)
 
 
 def format_speeds(args: argparse.Namespace, sources: Mapping[str, Path]) -> str:
@@ -125,19 +125,21 @@ def format_speeds(args: argparse.Namespace, sources: Mapping[str, Path]) -> str:
     rows = []
     for pool in (each for each in args.pools if each != "prefork"):
         task = "async_job" if pool == "asyncio" else "job"
-        for delay_ms in (0, 1):
+        for delay_ms in args.delays_ms:
             with ExitStack() as stack:
                 servers = [
                     stack.enter_context(run_distant_worker(pool, args.slots, delay_ms, each))
                     for each in sources.values()
                 ]
                 rounds = []
-                for _ in range(args.rounds):
+                for number in range(args.rounds):
                     time.sleep(SPARE_SECONDS)  # Each round begins with one connection.
-                    rounds.append([measure_speed(each, task) for each in servers])
-            speeds = (f"{median(each):,.0f}" for each in zip(*rounds, strict=True))
+                    step = -1 if number % 2 else 1  # So that the order favours no package.
+                    speeds = [measure_speed(each, task, args.jobs) for each in servers[::step]]
+                    rounds.append(speeds[::step])
+            medians = (f"{median(each):,.0f}" for each in zip(*rounds, strict=True))
             ratio = median(each[0] / each[-1] for each in rounds)
-            rows.append((f"{pool} -c {args.slots}, {delay_ms} ms", *speeds, f"{ratio:.2f}"))
+            rows.append((f"{pool} -c {args.slots}, {delay_ms:g} ms", *medians, f"{ratio:.2f}"))
     return format_table(("jobs a second", *sources, "ratio"), rows)
 
 
@@ -145,7 +147,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of this benchmark."""
     parser.add_argument("--pools", nargs="+", choices=POOLS, default=POOLS)
     parser.add_argument("--slots", type=int, default=50, help="prefork has at most 4")
-    parser.add_argument("--rounds", type=int, default=3, help="of speed")
+    parser.add_argument("--rounds", type=int, default=4, help="of speed")
+    parser.add_argument("--jobs", type=int, default=8000, help="in each round")
+    parser.add_argument("--delays-ms", type=float, nargs="+", default=[0, 1], help="to Redis")
     parser.add_argument("--against", metavar="COMMIT", default="", help="also measure its speed")
 
 
