@@ -32,7 +32,7 @@ READ_SIZE = 4096
 class MarkerConnection:
     """Pop markers with ``BZPOPMIN``, and watch Kombu's lists with ``CLIENT TRACKING``.
 
-    Only the constructor, which connects, waits for Redis. It and the methods raise ConnectionLost for any failure.
+    No method waits for a marker. The constructor, which connects, and the methods raise ConnectionLost for any failure.
     The replies are parsed here, because each release of redis-py treats push messages differently, and 4 has none.
 
     Args:
@@ -148,10 +148,8 @@ class MarkerConnection:
             self._received.append((self._markers[key], Marker(member.decode())))
 
     def _watch_if_latest(self, queue: QueueSpec, number: int, last_number: bytes | None) -> None:
-        if last_number in (
-            None,
-            b"%d" % number,
-        ):  # Otherwise the worker with the later marker takes over.
+        """Watch a queue, unless a later marker has passed it to another worker."""
+        if last_number in (None, b"%d" % number):
             self.watched[queue] = number
 
     def _on_lists(self, queue: QueueSpec, has_messages: bool) -> None:

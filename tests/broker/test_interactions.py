@@ -23,7 +23,8 @@ def test_a_lifted_tenant_limit_unblocks_although_the_heartbeat_reply_is_lost(fle
     fleet.publish("a*2")
     assert fleet.drain() == "a1"
     info = WorkerInfo("worker", queues=("jobs",))
-    fleet.store.run_script("heartbeat", "worker", "digest", 0, info.encode(), None, FAIR.encode())
+    description = info.encode(), None, FAIR.encode()
+    fleet.store.run_script("heartbeat", "worker", "digest", 0, None, *description)
     fleet.declare(info, FAIR)
     assert fleet.drain() == "a2"
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
+import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from types import SimpleNamespace
 
@@ -118,13 +119,15 @@ def test_one_free_place_is_enough_to_connect(server, make_pool):
 
 
 def test_spare_connections_leave_a_quarter_of_a_small_server_to_others(server, make_pool, caplog):
-    others = len(server.client.client_list())
-    server.client.config_set("maxclients", 8)
-    with keep_busy(make_pool(32)) as wait_for_calls:
-        wait_until(lambda: count_connections(server) == 6 - others, "the pool has grown")
-        wait_for_calls(500)
-        assert count_connections(server) == 6 - others
-    assert "of its 8 connections are in use" in caplog.text
+    server.client.config_set("maxclients", 60)
+    with ExitStack() as others:
+        for _ in range(42 - len(server.client.client_list())):
+            others.enter_context(socket.create_connection(("127.0.0.1", server.port)))
+        with keep_busy(make_pool(6)) as wait_for_calls:
+            wait_until(lambda: count_connections(server) == 3, "the pool has grown")
+            wait_for_calls(500)
+            assert count_connections(server) == 3
+    assert "of its 60 connections are in use" in caplog.text
 
 
 def test_busy_slots_give_their_spare_connections_to_the_rest_of_the_worker(server, make_pool):
