@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple, Protocol, cast, runtime_checkable
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeVar, cast, runtime_checkable
 
 from kombu import Connection, Queue
 from kombu.exceptions import OperationalError
 from kombu.transport.redis import Channel, SentinelTransport
 from redis.connection import AbstractConnection
-from redis.exceptions import ClusterCrossSlotError, ClusterDownError, MovedError
+from redis.exceptions import ClusterCrossSlotError, ClusterDownError, MovedError, RedisError
 
 from celery_strategies.broker import upstream
 from celery_strategies.broker.connection import ConnectFailed, RedisConnection
@@ -20,6 +21,8 @@ from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import ImproperlyConfigured, unsupported_broker
 from celery_strategies.settings import Settings
+
+T = TypeVar("T")
 
 #: Seconds without a reply after which a connection counts as lost. No script takes nearly as long.
 REPLY_TIMEOUT = 5
@@ -212,13 +215,7 @@ class Broker:
 
     def connect(self, timeout: float) -> AbstractConnection:
         """Open a redis-py connection with Kombu's address, credentials and certificates."""
-        with self.open_channel(timeout) as channel:
-            pool = channel.client.connection_pool
-            pool.disconnect()  # The server may have room for only one more.
-            options = get_bare_options(pool)
-            raw: AbstractConnection = pool.connection_class(**{**options, **upstream.RESP2_OPTIONS})
-            raw.connect()
-            return raw
+        return self._try_servers(_open_bare_connection, timeout)
 
     def restore_stock_messages(self, timeout: float) -> None:
         """Run Kombu's recovery of messages whose visibility timeout has passed, as a stock worker does."""
@@ -237,23 +234,22 @@ class Broker:
     @contextmanager
     def open_channel(self, timeout: float) -> Iterator[Channel]:
         """Open a Kombu channel on a new connection whose socket operations time out after *timeout* seconds."""
-        *others, last = [self.servers[self.server_index]] if self._selection else self.servers
-        for server in others:
-            with suppress(OperationalError):
-                connection = self._connect_kombu(server, timeout)
-                break
-        else:
-            connection = self._connect_kombu(last, timeout)
-        with connection:
+        with self._try_servers(
+            partial(Connection.ensure_connection, max_retries=0), timeout
+        ) as connection:
             channel = cast("Channel", connection.default_channel)
             try:
                 yield channel
             finally:
                 _close_sentinels(channel.pool)  # Older versions of Kombu leave them open.
 
-    def _connect_kombu(self, server: Connection, timeout: float) -> Connection:
-        """Return a new, open Kombu connection to a server. Raise OperationalError if that fails."""
-        return self.configure(server, timeout).ensure_connection(max_retries=0)
+    def _try_servers(self, connect: Callable[[Connection], T], timeout: float) -> T:
+        """Connect to the selected server or, without a selection, to the first one that responds."""
+        *others, last = [self.servers[self.server_index]] if self._selection else self.servers
+        for server in others:
+            with suppress(OperationalError, RedisError):
+                return connect(self.configure(server, timeout))
+        return connect(self.configure(last, timeout))
 
     def configure(self, server: Connection, timeout: float) -> Connection:
         """Return an unopened copy of a server's connection, with the current credentials and a timeout in seconds."""
@@ -267,6 +263,24 @@ class Broker:
         if self._get_credentials:
             overrides["userid"], overrides["password"] = self._get_credentials()
         return server.clone(**overrides)
+
+
+def _open_bare_connection(server: Connection) -> AbstractConnection:
+    """Open one redis-py connection as a Kombu channel would. A real channel would first open one of its own."""
+    pool = EventBuffer().open_channel(server).pool
+    options = {**get_bare_options(pool), **upstream.RESP2_OPTIONS}
+    raw: AbstractConnection = pool.connection_class(**options)
+    try:
+        raw.connect()
+        # A server that is full or still loading, or that wants a password, says so only in a reply.
+        raw.send_command("PING")
+        raw.read_response()
+    except BaseException:
+        raw.disconnect()
+        raise
+    finally:
+        _close_sentinels(pool)
+    return raw
 
 
 def get_bare_options(pool: Any) -> dict[str, Any]:
