@@ -133,7 +133,7 @@ def format_speeds(args: argparse.Namespace, sources: Mapping[str, Path]) -> str:
                 ]
                 rounds = []
                 for number in range(args.rounds):
-                    time.sleep(SPARE_SECONDS)  # Each round begins with one connection.
+                    time.sleep(SPARE_SECONDS + 1)  # Each round begins with one connection.
                     step = -1 if number % 2 else 1  # So that the order favours no package.
                     speeds = [measure_speed(each, task, args.jobs) for each in servers[::step]]
                     rounds.append(speeds[::step])

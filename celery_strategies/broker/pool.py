@@ -16,10 +16,9 @@ from celery_strategies.broker.store import Store
 
 logger = logging.getLogger(__name__)
 
-#: The pool is too small once the waits of jobs add up to ``TOLERATED_WAIT`` within ``WAIT_WINDOW``. In seconds.
-TOLERATED_WAIT, WAIT_WINDOW = 0.02, 1
-#: The shortest time between two new connections, in seconds, so that jobs which merely end together open few.
-GROWTH_INTERVAL = 0.01
+#: The shortest time between two changes of the pool's size, in seconds. Jobs that merely end together thus open few
+#: connections, and a pool stops shrinking as soon as it is too small.
+RESIZE_INTERVAL = 0.01
 #: Seconds for which spare connections outlast the need, and for which none is opened after a failed attempt.
 SPARE_SECONDS = 5
 #: Beyond this share of the server's ``maxclients``, no spare connection is kept. The web processes need the rest.
@@ -46,7 +45,7 @@ class Shortage(Protocol):
 
     #: When the sidecar, or a job's result or publish, last failed to connect. These matter more than speed.
     #: Any failure counts, since a full server cannot give its reason over TLS.
-    starved_at: float
+    connect_failed_at: float
 
 
 class StorePool:
@@ -71,7 +70,7 @@ class StorePool:
         #: Guards the counts of stores and the flags. It is never held during a wait.
         self._lock = threading.Lock()
         self._size, self._opening, self._has_timer = 1, 0, False
-        self._waited = self._window_end = self._needed_at = self._next_growth_at = 0.0
+        self._needed_at = self._next_growth_at = 0.0
         self._has_logged_failure = False
 
     def get(self, *, for_job: bool = True) -> Store:
@@ -86,13 +85,11 @@ class StorePool:
         except Empty:
             began_at = time.monotonic()
         if for_job:
-            self._grow_if_needed(began_at)
+            self._on_job_waiting(began_at)
         store = self._idle.get()
         if store.connection.connect_failed_at > began_at:
             self.put(store)
             raise ConnectFailed(store.connection.connect_error)
-        if for_job:
-            self._waited += time.monotonic() - began_at
         return store
 
     def put(self, store: Store) -> None:
@@ -133,17 +130,16 @@ class StorePool:
 
     def _is_short(self) -> bool:
         """Return whether another part of the worker has lately failed to connect."""
-        return bool(self._shortage and time.monotonic() < self._shortage.starved_at + SPARE_SECONDS)
+        return bool(
+            self._shortage and time.monotonic() < self._shortage.connect_failed_at + SPARE_SECONDS
+        )
 
-    def _grow_if_needed(self, now: float) -> None:
-        """Start to open another connection if jobs have waited too long."""
-        if now > self._window_end:
-            self._waited, self._window_end = 0, now + WAIT_WINDOW
-        elif self._waited > TOLERATED_WAIT:
-            self._waited, self._needed_at = 0, now
-            if self._size < self._limit and now > self._next_growth_at and not self._is_short():
-                self._next_growth_at = now + GROWTH_INTERVAL
-                self._call_later(0, self._grow)
+    def _on_job_waiting(self, now: float) -> None:
+        """Keep the spare connections, and start to open another one."""
+        self._needed_at = now
+        if self._size < self._limit and now > self._next_growth_at and not self._is_short():
+            self._next_growth_at = now + RESIZE_INTERVAL
+            self._call_later(0, self._grow)
 
     def _grow(self) -> None:
         """Add a connection, unless that exceeds the limit or Redis has too few left."""
@@ -178,15 +174,18 @@ class StorePool:
             )
 
     def _shrink(self) -> None:
-        """Close the idle spare connections if they have not been needed lately. Run again while any are left."""
+        """Close one spare connection if no job has waited lately. Run again while any are left."""
         delay = self._needed_at + SPARE_SECONDS - time.monotonic()
-        with suppress(Empty):
-            while delay <= 0 and self._size > 1:
+        if delay <= 0:
+            try:
                 self._close_unless_last(self._idle.get_nowait())
+                delay = RESIZE_INTERVAL
+            except Empty:
+                delay = SPARE_SECONDS
         with self._lock:
             has_spares = self._has_timer = self._size > 1
         if has_spares:
-            self._call_later(delay if delay > 0 else SPARE_SECONDS, self._shrink)
+            self._call_later(delay, self._shrink)
 
     def _close_unless_last(self, store: Store) -> None:
         """Remove a store from the pool, or make it idle if there is no other."""

@@ -78,7 +78,7 @@ class Slot:
         is_woken = wakeup_number != worker.answered_wakeup
         state.call_number += 1
         self._fetched_at, had_job = time.monotonic(), self.table.phases[self.index] >= Phase.FETCHED
-        store = self.stores.get(for_job=had_job)
+        store = self.stores.get(for_job=had_job or is_woken)
         try:
             reservation = store.fetch(
                 context.worker_id,

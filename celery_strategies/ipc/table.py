@@ -113,7 +113,7 @@ class WorkerState(SharedStruct):
     next_error_log_at: float
     next_connect_log_at: float
     #: When the sidecar, or a job's result or publish, last failed to connect.
-    starved_at: float
+    connect_failed_at: float
     #: For jobs that wait to store their result.
     next_write_log_at: float
     #: For errors of a custom strategy.

@@ -260,7 +260,7 @@ class Sidecar:
         context.log_redis_error(error)
         self._worker.disconnected_at = time.monotonic()
         if isinstance(error, ConnectFailed):
-            self._worker.starved_at = time.monotonic()
+            self._worker.connect_failed_at = time.monotonic()
         if is_read_only(error):
             self._worker.demoted_at = time.monotonic()
         self.waker.disconnect()

@@ -51,7 +51,7 @@ def count_timers():
 
 
 def count_connections(server):
-    """Count those that have served a slot. While it connects, a store briefly has another."""
+    """Count those that have served a slot."""
     return sum(each["cmd"] == "echo" for each in server.client.client_list())
 
 
@@ -90,6 +90,23 @@ def test_jobs_that_wait_get_more_connections_up_to_the_limit_and_give_them_back(
         assert count_connections(server) == 3
     wait_until(lambda: count_connections(server) == 1, "the idle pool has shrunk")
     wait_until(lambda: not count_timers(), "the pool has no timer")
+
+
+def test_a_job_does_not_wait_for_a_slot_that_keeps_taking_the_only_connection(make_pool):
+    pool = make_pool(2)
+    with ThreadPoolExecutor(1) as threads, pool.acquire() as first:
+        first.ping()
+        second = threads.submit(pool.get)
+        wait_until(second.done, "the pool has grown")
+        pool.put(second.result())
+    assert second.result() is not first
+
+
+def test_a_store_connects_only_once(server, make_pool):
+    before = server.client.info("stats")["total_connections_received"]
+    with make_pool(1).acquire() as store:
+        store.ping()
+    assert server.client.info("stats")["total_connections_received"] == before + 1
 
 
 def test_slots_without_a_job_share_one_connection(server, make_pool):
@@ -131,10 +148,10 @@ def test_spare_connections_leave_a_quarter_of_a_small_server_to_others(server, m
 
 
 def test_busy_slots_give_their_spare_connections_to_the_rest_of_the_worker(server, make_pool):
-    shortage = SimpleNamespace(starved_at=0)
+    shortage = SimpleNamespace(connect_failed_at=0)
     with keep_busy(make_pool(3, shortage)) as wait_for_calls:
         wait_until(lambda: count_connections(server) == 3, "the pool has grown")
-        shortage.starved_at = math.inf
+        shortage.connect_failed_at = math.inf
         wait_until(lambda: count_connections(server) == 1, "the pool has shrunk")
         wait_for_calls(50)
         assert count_connections(server) == 1

@@ -134,8 +134,8 @@ def test_busy_slots_make_room_for_a_sidecar_that_redis_refuses(
     broker.client.config_set("maxclients", count_connections(broker) - 3)
     [sidecar] = set(worker.processes()) - {worker.process.pid}
     os.kill(sidecar, signal.SIGKILL)
-    wait_until(lambda: table.worker.starved_at, "the new sidecar is refused")
-    refused_at = table.worker.starved_at
+    wait_until(lambda: table.worker.connect_failed_at, "the new sidecar is refused")
+    refused_at = table.worker.connect_failed_at
     wait_until(lambda: table.worker.heartbeat_at > refused_at, "it renews the lease")
     assert len(log.read()) < 3000
     assert "lost its lease" not in worker.log()
