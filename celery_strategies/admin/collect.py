@@ -181,9 +181,8 @@ def get_consumed_priorities(app: Celery, queue: str) -> tuple[int, ...]:
 
 def get_own_priorities(app: Celery, store: PartitionStore, queue: str) -> tuple[int, ...]:
     """Return the priorities whose lists certainly belong to a queue."""
-    if (
-        store.keys.names.sep == DEFAULT_NAMES.sep
-    ):  # Reading the settings for every queue would be slow.
+    # Reading the settings for every queue would be slow.
+    if store.keys.names.sep == DEFAULT_NAMES.sep:
         return ALL_PRIORITIES
     return store.keys.get_own_priorities(get_consumed_priorities(app, queue))
 

@@ -25,7 +25,7 @@ def send_heartbeat(
     queues: Mapping[str, QueueOptions],
     *,
     renew_locks: bool = False,
-    is_idle: bool = False,
+    wants_dormancy: bool = False,
 ) -> HeartbeatReply:
     """Send a worker's current state to Redis. Log if the worker has lost its lease, or Redis its data.
 
@@ -47,7 +47,7 @@ def send_heartbeat(
         options=queues.values(),
         task_names=config.task_names,
         renew_locks=renew_locks,
-        is_idle=is_idle,
+        wants_dormancy=wants_dormancy,
     )
     table.worker.lease_id, table.worker.epoch = reply.lease_id, reply.epoch
     has_lost_lease = previous_lease not in (0, reply.lease_id)
@@ -121,7 +121,8 @@ class Heartbeat:
             table,
             context.control_log.options,
             renew_locks=self.can_fetch,
-            is_idle=(self.can_fetch or not table.count_slots()) and context.dormancy.may_begin(),
+            wants_dormancy=(self.can_fetch or not table.count_slots())
+            and context.dormancy.may_begin(),
         )
         if reply.is_dormant:
             context.dormancy.begin()

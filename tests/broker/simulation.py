@@ -712,7 +712,11 @@ class Simulation:
             renew = self.random.random() < 0.3
             self.store.loses_next_reply = self.random.random() < 0.2
             reply = self.store.heartbeat(
-                worker.id, info, options=options.values(), renew_locks=renew, is_idle=not renew
+                worker.id,
+                info,
+                options=options.values(),
+                renew_locks=renew,
+                wants_dormancy=not renew,
             )
             if renew or any(options[queue].single_active for queue in info.queues):
                 assert (reply.is_dormant, reply.interval) == (False, 0.5)

@@ -40,7 +40,7 @@ class WorkerOperations(BaseStore):
         options: Iterable[QueueOptions] = (),
         task_names: Sequence[str] = (),
         renew_locks: bool = False,
-        is_idle: bool = False,
+        wants_dormancy: bool = False,
     ) -> HeartbeatReply:
         """Register a worker, or renew its lease. The description is sent, in a second call, only if Redis asks for it.
 
@@ -50,11 +50,11 @@ class WorkerOperations(BaseStore):
             options: The options that the worker declares for each queue in *info*.
             task_names: The tasks that the worker knows. They are sent only if Redis lacks them.
             renew_locks: Whether to renew the single active consumer locks that the worker holds.
-            is_idle: Whether the worker asks to become or to stay dormant.
+            wants_dormancy: Whether the worker asks to become or to stay dormant.
         """
         encoded_info, declared = info.encode(), [each.encode() for each in options]
         digest = hashlib.sha256("".join([encoded_info, *declared]).encode()).hexdigest()[:20]
-        dormant_ms = int(1000 * info.dormant_interval) if is_idle else None
+        dormant_ms = int(1000 * info.dormant_interval) if wants_dormancy else None
         arguments = (worker_id, digest, int(renew_locks), dormant_ms)
         encoded = self.run_script("heartbeat", *arguments)
         if encoded.startswith(b"describe"):
