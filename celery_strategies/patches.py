@@ -1,6 +1,6 @@
 """Every process-wide change to Celery, Kombu, billiard and redis-py. No other module may make one.
 
-:data:`PATCHES` lists the attributes that are replaced. ``tests/test_patches.py`` compares it with live processes.
+:data:`PATCHES` lists the attributes that are replaced. ``tests/upstream/test_patches.py`` compares it with live processes.
 
 Registered through extension points:
 

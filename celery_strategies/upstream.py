@@ -1,7 +1,7 @@
 """The private Celery and Kombu APIs that publishing, stock workers and the admin API depend on.
 
 They are collected here so that an upstream change affects one module.
-``tests/publishing/test_upstream.py`` checks each of them.
+``tests/upstream/test_publishing.py`` checks each of them.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "celery#3640",
         "Jobs that wait for their ETA occupy no slot.",
-        "tests/worker/test_jobs.py::test_scheduled_job_runs_when_due_without_blocking_others",
+        "tests/execution/test_jobs.py::test_scheduled_job_runs_when_due_without_blocking_others",
         "tests/broker/test_charging.py::test_a_flood_of_scheduled_jobs_delays_another_tenant_by_a_hundred_fetches",
     ),
     (
@@ -41,7 +41,7 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "kombu#801, celery#8673",
         "The order of queues is that of -Q, whatever the hash seed.",
-        "tests/worker/test_order.py::test_the_strategy_picks_the_next_queue",
+        "tests/consumer/test_order.py::test_the_strategy_picks_the_next_queue",
     ),
     (
         "kombu#166",
@@ -56,12 +56,12 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "kombu#1569",
         "Scripts and commands touch only keys with the global prefix.",
-        "tests/worker/test_routing.py::test_every_feature_stays_within_the_key_prefix_that_an_acl_allows",
+        "tests/worker/servers/test_routing.py::test_every_feature_stays_within_the_key_prefix_that_an_acl_allows",
     ),
     (
         "celery#4028",
         "A queue name may contain the separator.",
-        "tests/worker/test_routing.py::test_a_queue_whose_name_contains_the_separator_is_consumed_and_listed",
+        "tests/worker/servers/test_routing.py::test_a_queue_whose_name_contains_the_separator_is_consumed_and_listed",
     ),
     (
         "pg-boss PR#756",
@@ -71,7 +71,7 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "celery#8119, PR#10291",
         "A rate-limited task blocks no other task, and loses no job.",
-        "tests/worker/test_jobs.py::test_rate_limit_is_enforced_without_blocking_other_tasks",
+        "tests/execution/test_jobs.py::test_rate_limit_is_enforced_without_blocking_other_tasks",
     ),
     (
         "sidekiq#3408, jesque#101",
@@ -81,14 +81,14 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "dify#4472, celery#8276",
         "A cluster either works or is refused at startup.",
-        "tests/worker/test_servers.py::test_a_cluster_with_the_url_of_a_single_server_is_refused",
+        "tests/worker/servers/test_servers.py::test_a_cluster_with_the_url_of_a_single_server_is_refused",
         "tests/cluster/test_workers.py::test_the_url_alone_suffices_also_for_a_stock_worker",
-        "tests/worker/test_servers.py::test_fair_share_and_admin_commands_work",
+        "tests/worker/servers/test_servers.py::test_fair_share_and_admin_commands_work",
     ),
     (
         "celery#8967, #6391",
         "No priority puts a job in a list that nobody reads.",
-        "tests/worker/test_routing.py::test_priorities_out_of_range_or_of_another_type_are_consumed_in_order",
+        "tests/worker/servers/test_routing.py::test_priorities_out_of_range_or_of_another_type_are_consumed_in_order",
     ),
     (
         "solid_queue#546, gocraft/work#231",
@@ -104,7 +104,7 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "bullmq#2774",
         "A retry keeps its position in its group.",
-        "tests/worker/test_limits.py::test_a_retry_keeps_the_order_of_its_group",
+        "tests/execution/limits/test_limits.py::test_a_retry_keeps_the_order_of_its_group",
     ),
     (
         "bullmq#1040, #3210",
@@ -158,7 +158,7 @@ REPORTS: list[tuple[str, ...]] = [
         "celery#10096",
         "A worker follows a Sentinel failover, and ends its running job.",
         "tests/faults/test_reconnects.py::test_a_running_job_ends_once_after_a_manual_sentinel_failover",
-        "tests/worker/test_servers.py::test_a_worker_follows_its_sentinel_to_the_new_primary",
+        "tests/worker/servers/test_servers.py::test_a_worker_follows_its_sentinel_to_the_new_primary",
     ),
     (
         "modelq PR#17",
@@ -226,7 +226,7 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "celery#4789, #9596",
         "A hard time limit frees the slot, and respects acks_on_failure_or_timeout.",
-        "tests/pools/test_coroutines.py::test_soft_limit_cancels_and_hard_limit_abandons_an_async_task",
+        "tests/execution/test_coroutines.py::test_soft_limit_cancels_and_hard_limit_abandons_an_async_task",
         "tests/compatibility/test_prefork.py::TestPrefork::test_flow_outcome_matches_stock[a hard limit and a late acknowledgement]",  # noqa: E501
     ),
     (
@@ -312,9 +312,9 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "celery#4308, #7975",
         "A malformed message stops no worker, and is kept if it cannot run.",
-        "tests/worker/test_jobs.py::test_a_bad_message_becomes_a_failed_job_and_the_next_job_runs",
-        "tests/worker/test_jobs.py::test_task_protocol_1_is_supported",
-        "tests/worker/test_routing.py::test_a_message_without_a_delivery_tag_runs",
+        "tests/execution/test_jobs.py::test_a_bad_message_becomes_a_failed_job_and_the_next_job_runs",
+        "tests/execution/test_jobs.py::test_task_protocol_1_is_supported",
+        "tests/worker/servers/test_routing.py::test_a_message_without_a_delivery_tag_runs",
         "tests/broker/test_odd_input.py::test_an_invalid_weight_stops_neither_its_tenant_nor_another",
     ),
     (
@@ -325,7 +325,7 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "kombu#226, #1101, celery#704",
         "Deleting Kombu's bindings stops neither jobs nor remote control.",
-        "tests/worker/test_routing.py::test_jobs_and_remote_control_work_after_kombus_bindings_are_deleted",
+        "tests/worker/servers/test_routing.py::test_jobs_and_remote_control_work_after_kombus_bindings_are_deleted",
     ),
     (
         "celery#989",
@@ -335,9 +335,9 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "kombu#2419, celery#10294",
         "A change in a library's private names fails a test, in each version that tox runs.",
-        "tests/worker/test_upstream.py::test_a_consumer_tracks_its_queues_and_delivers_through_the_overridden_callback",
-        "tests/broker/test_upstream.py::test_the_socket_and_the_parsers_buffer_are_accessible",
-        "tests/publishing/test_upstream.py::test_captured_messages_match_what_kombu_writes",
+        "tests/upstream/test_worker.py::test_a_consumer_tracks_its_queues_and_delivers_through_the_overridden_callback",
+        "tests/upstream/test_broker.py::test_the_socket_and_the_parsers_buffer_are_accessible",
+        "tests/upstream/test_publishing.py::test_captured_messages_match_what_kombu_writes",
     ),
     (
         "python-redis-lock#85, cozy-stack PR#4911",

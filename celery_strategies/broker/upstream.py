@@ -1,4 +1,4 @@
-"""The private names of redis-py and Kombu that the broker uses. ``tests/broker/test_upstream.py`` pins each one."""
+"""The private names of redis-py and Kombu that the broker uses. ``tests/upstream/test_broker.py`` pins each one."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 The loop is part of a Kombu consumer mixin, where it replaces Kombu's polling. It has two users. A plain Kombu program
 subclasses the mixin, and so does ``execution.runner.TaskConsumer``, which runs each slot of a Celery worker.
 
-Kombu's private names here are pinned by ``tests/worker/test_upstream.py``.
+Kombu's private names here are pinned by ``tests/upstream/test_worker.py``.
 """
 
 from __future__ import annotations

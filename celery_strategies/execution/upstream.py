@@ -1,6 +1,6 @@
 """The private names of Celery, Kombu and billiard that jobs need.
 
-``tests/worker/test_upstream.py``, ``tests/pools/test_green.py`` and ``tests/neighbours/test_auth.py`` pin them.
+``tests/upstream/test_worker.py``, ``tests/worker/pools/test_green.py`` and ``tests/neighbours/test_auth.py`` pin them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The main process's task consumer. Kombu's private names here are pinned by ``tests/worker/test_upstream.py``."""
+"""The main process's task consumer. Kombu's private names here are pinned by ``tests/upstream/test_worker.py``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The private names of Celery that the main process uses. ``tests/worker/test_upstream.py`` pins each one."""
+"""The private names of Celery that the main process uses. ``tests/upstream/test_worker.py`` pins each one."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def call_after(
 def get_stop_event(pidbox: object) -> threading.Event:
     """Return the event by which Celery stops the latest remote control loop of a green worker.
 
-    ``tests/worker/test_green_control.py`` pins the private name.
+    ``tests/worker/pools/test_green_control.py`` pins the private name.
     """
     return vars(pidbox)["_node_shutdown"]
 
@@ -52,7 +52,7 @@ def forget_closed_sockets(cycle: Any) -> None:
     """Make the poller of Kombu's Redis transport drop its closed sockets. Kombu then registers their successors.
 
     ``select()`` would otherwise wait for the descriptor when another greenlet has got it, and eventlet raises then.
-    ``tests/worker/test_green_control.py`` pins the private name.
+    ``tests/worker/pools/test_green_control.py`` pins the private name.
     """
     sockets = vars(cycle)["_chan_to_sock"]
     for key in [key for key, socket in sockets.items() if socket.fileno() < 0]:

@@ -10,7 +10,7 @@ from redis import ConnectionError as RedisConnectionError
 
 from tests.faults.conftest import wait_until_done
 from tests.support.waiting import wait_until
-from tests.worker.test_servers import sentinel  # noqa: F401  # A fixture.
+from tests.worker.servers.test_servers import sentinel  # noqa: F401  # A fixture.
 
 # ruff: noqa: F811  # Arguments are named after the imported fixtures.
 

@@ -49,9 +49,9 @@ IN_THE_SLOT = different(
 BROADCAST = (
     "tests/worker/test_broadcast.py::test_every_worker_runs_a_broadcast_once_even_if_it_is_busy"
 )
-SEPARATOR = "tests/worker/test_addresses.py::test_priorities_work_with_a_custom_separator"
-SPLIT_URLS = "tests/worker/test_addresses.py::test_events_go_to_the_write_url_and_jobs_come_from_the_read_url"
-PURGE = "tests/worker/test_purge.py::test_the_purge_option_also_deletes_jobs_that_an_earlier_worker_has_seen"
+SEPARATOR = "tests/worker/servers/test_addresses.py::test_priorities_work_with_a_custom_separator"
+SPLIT_URLS = "tests/worker/servers/test_addresses.py::test_events_go_to_the_write_url_and_jobs_come_from_the_read_url"
+PURGE = "tests/upstream/test_purge.py::test_the_purge_option_also_deletes_jobs_that_an_earlier_worker_has_seen"
 DEMANDING = "tests/compatibility/test_demanding.py::TestDemanding"
 IDIOMS = "tests/worker/test_idioms.py"
 DEFAULTS = "task defaults from settings and options"

@@ -12,7 +12,7 @@ from celery.result import AsyncResult
 
 from tests.support.waiting import wait_until
 
-PROJECT = "tests.pools.project"
+PROJECT = "tests.execution.coroutines_project"
 
 
 class Project:

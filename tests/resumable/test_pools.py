@@ -1,4 +1,4 @@
-"""Checkpoints in real workers. tests/worker/test_checkpoints.py has the rules."""
+"""Checkpoints in real workers. tests/resumable/test_checkpoints.py has the rules."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
-PROJECT = "tests.pools.long_project"
+PROJECT = "tests.resumable.project"
 
 
 @pytest.mark.parametrize(

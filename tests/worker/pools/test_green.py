@@ -10,7 +10,7 @@ import pytest
 def test_a_wait_between_two_connection_attempts_blocks_no_other_slot(
     app, start_worker, send, log, pool
 ):
-    start_worker(project="tests.pools.green_project", pool=pool, slots=2)
+    start_worker(project="tests.worker.pools.green_project", pool=pool, slots=2)
     app.send_task("reconnect")
     log.wait(1)
     send("other")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celery_strategies.execution import checkpointer
+from tests.broker.conftest import fleet, set_clock  # noqa: F401  # Fixtures.
 
 
 @pytest.fixture

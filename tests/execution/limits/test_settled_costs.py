@@ -10,8 +10,9 @@ import pytest
 from celery_strategies import LimitError, checkpoint, last_checkpoint, limit, settle_cost
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.store import Store
-from tests.worker.keyed_project import register_tasks
-from tests.worker.long_jobs import run_with_a_yield_at_each_checkpoint
+from tests.execution.limits.project import register_tasks
+from tests.resumable.conftest import no_throttle  # noqa: F401  # A fixture.
+from tests.resumable.long_jobs import run_with_a_yield_at_each_checkpoint
 
 HOUR = 3600
 
@@ -169,5 +170,5 @@ def test_a_refund_lets_the_next_job_start_in_every_pool(app, redis, start_worker
     for name in names:
         app.tasks["settle" if pool == "stock" else name].delay()
     options = {"stock": True, "pool": "solo"} if pool == "stock" else {"pool": pool}
-    start_worker(project="tests.worker.keyed_project", **options)
+    start_worker(project="tests.execution.limits.project", **options)
     assert log.wait(len(names)) == ["settled"] * len(names)

@@ -42,10 +42,7 @@ from celery_strategies.execution import checkpointer, upstream
 from celery_strategies.settings import load_settings
 from celery_strategies.worker.boot import validate_tasks
 from celery_strategies.worker.pools.process_slot import ProcessConsumer
-from tests.support import signing
-from tests.support.records import get_records
-from tests.support.waiting import sleep
-from tests.worker.long_jobs import (
+from tests.resumable.long_jobs import (
     FAIR,
     fill,
     of,
@@ -53,6 +50,9 @@ from tests.worker.long_jobs import (
     run_with_a_yield_at_each_checkpoint,
     tick,
 )
+from tests.support import signing
+from tests.support.records import get_records
+from tests.support.waiting import sleep
 
 pytestmark = pytest.mark.usefixtures("no_throttle")
 

@@ -17,7 +17,7 @@ from celery_strategies.broker.operations.audit import iter_audit_log
 from tests.support.project import LOG
 from tests.support.waiting import sleep, wait_until
 
-PROJECT = "tests.worker.failures_project"
+PROJECT = "tests.execution.failures_project"
 FAILED = JobSelector(states=["failed"])
 
 

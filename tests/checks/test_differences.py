@@ -15,7 +15,7 @@ from celery_strategies.admin.checks import doctor, versions
 from celery_strategies.settings import Settings
 from tests.support.project import make_app
 
-PROJECT = "tests.worker.differences_project"
+PROJECT = "tests.checks.differences_project"
 
 
 class CustomConsumer(Consumer):

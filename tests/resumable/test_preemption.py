@@ -1,4 +1,4 @@
-"""Cases of checkpoints that the model test rarely draws. See also ``tests/worker/test_checkpoints.py``."""
+"""Cases of checkpoints that the model test rarely draws. See also ``tests/resumable/test_checkpoints.py``."""
 
 from __future__ import annotations
 

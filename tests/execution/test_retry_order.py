@@ -54,7 +54,7 @@ def test_a_retry_with_headers_of_its_own_keeps_its_position(app, run, log):
 def test_the_retry_for_a_dead_child_keeps_its_position(app, ordered, start_worker, log):
     app.send_task("crash_once", ("a",), headers=GROUP)
     app.send_task("work", ("b",), headers=GROUP)
-    start_worker(project="tests.worker.retry_project", slots=2)
+    start_worker(project="tests.execution.retry_project", slots=2)
     assert log.wait(3) == ["a", "a again", "b"]
 
 
@@ -86,6 +86,8 @@ def test_a_retry_keeps_its_position_if_its_job_is_then_killed(app, start_worker,
     app.send_task("retry_and_hang", ("a",))
     app.send_task("work", ("b",))
     start_worker(
-        project="tests.worker.retry_project", pool=pool, strategies_single_active_consumer=["jobs"]
+        project="tests.execution.retry_project",
+        pool=pool,
+        strategies_single_active_consumer=["jobs"],
     )
     assert log.wait(3) == ["a", "a again", "b"]

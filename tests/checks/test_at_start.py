@@ -35,7 +35,7 @@ def test_stock_workers_are_named_until_they_are_switched(app, start_worker, comm
 def test_a_worker_that_stops_while_it_asks_for_stock_workers_leaves_no_reply_queue(
     redis, start_worker
 ):
-    project = "tests.worker.slow_poll_project"
+    project = "tests.checks.slow_poll_project"
     worker = start_worker(strategies_fair_share=True, pool="threads", project=project, wait=False)
     wait_until(lambda: redis.client.keys("*reply.celery.pidbox"), "the worker asks", 60)
     assert worker.end() == 0

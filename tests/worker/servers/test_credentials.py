@@ -35,8 +35,8 @@ def rotate(server, tmp_path):
 def start(start_worker, server, tmp_path):
     return partial(
         start_worker,
-        project="tests.worker.credentials_project",
-        broker_url=f"{server.url}?credential_provider=tests.worker.credentials_project.TokenProvider",
+        project="tests.worker.servers.credentials_project",
+        broker_url=f"{server.url}?credential_provider=tests.worker.servers.credentials_project.TokenProvider",
         token_file=str(tmp_path / "token"),
     )
 
