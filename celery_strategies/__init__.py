@@ -28,18 +28,18 @@ from celery_strategies.publishing.current import current_tenant, tenant
 from celery_strategies.publishing.limits import limit, limits_concurrency
 from celery_strategies.publishing.middleware import tenant_middleware
 from celery_strategies.publishing.tenant import NO_TENANT, Publication, Tenant
-from celery_strategies.publishing.unique import debounce, unique
+from celery_strategies.unique.declarations import debounce, unique
 from celery_strategies.version import __version__
 
 if TYPE_CHECKING:
     from celery_strategies.admin import Backlog, Client, JobSelector, JobState
     from celery_strategies.consumer.mixin import StrategyConsumerMixin
     from celery_strategies.execution.backoff import Backoff
-    from celery_strategies.execution.checkpoints import checkpoint, last_checkpoint
     from celery_strategies.execution.coroutines import lifespan
     from celery_strategies.execution.costs import settle_cost
     from celery_strategies.execution.current import fencing_token
-    from celery_strategies.execution.loops import checkpointed
+    from celery_strategies.resumable.checkpoints import checkpoint, last_checkpoint
+    from celery_strategies.resumable.loops import checkpointed
 
 __all__ = (
     "NO_TENANT",
@@ -83,9 +83,9 @@ _LAZY_IMPORTS = {
     **dict.fromkeys(("Backlog", "Client", "JobSelector", "JobState"), "celery_strategies.admin"),
     "Backoff": "celery_strategies.execution.backoff",
     "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
-    "checkpoint": "celery_strategies.execution.checkpoints",
-    "checkpointed": "celery_strategies.execution.loops",
-    "last_checkpoint": "celery_strategies.execution.checkpoints",
+    "checkpoint": "celery_strategies.resumable.checkpoints",
+    "checkpointed": "celery_strategies.resumable.loops",
+    "last_checkpoint": "celery_strategies.resumable.checkpoints",
     "lifespan": "celery_strategies.execution.coroutines",
     "settle_cost": "celery_strategies.execution.costs",
     "fencing_token": "celery_strategies.execution.current",

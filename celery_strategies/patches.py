@@ -1,6 +1,6 @@
 """Every process-wide change to Celery, Kombu, billiard and redis-py. No other module may make one.
 
-:data:`PATCHES` lists the attributes that are replaced. ``tests/upstream/test_patches.py`` compares it with live processes.
+:data:`PATCHES` lists the replaced attributes. ``tests/upstream/test_patches.py`` compares it with live processes.
 
 Registered through extension points:
 
@@ -103,7 +103,7 @@ PATCHES = {
     ),
     When.UNIQUE_TASK: (
         # Only this method can return the result of an existing job.
-        Patch("celery.app.base:Celery", "send_task", "publishing.unique:wrap_send_task"),
+        Patch("celery.app.base:Celery", "send_task", "unique.publisher:wrap_send_task"),
     ),
     When.ASYNC_TASK: (
         # Celery stores the current task by thread, but a coroutine runs in another thread than its tracer.

@@ -21,7 +21,8 @@ from kombu.utils.functional import maybe_list
 
 PACKAGE = "celery_strategies"
 POOL_ALIAS = "strategies"
-#: Copies of the package's lists, which ``tests/upstream/test_patches.py`` compares. An app may have its own ``strategies_dir``.
+#: Copies of the package's lists, which ``tests/upstream/test_patches.py`` compares.
+#: An app may have its own ``strategies_dir``.
 SETTINGS = {
     *("strategy", "ranks", "priority_levels", "default_priority", "priority_across_queues"),
     *("pool", "polling_interval", "single_active_consumer", "stop_at_failure"),

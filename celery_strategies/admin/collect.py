@@ -43,6 +43,7 @@ from celery_strategies.cluster.stores import PartitionStore, get_cluster
 from celery_strategies.errors import truncate_line
 from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.settings import LimitRule
+from celery_strategies.unique.store import count_keys
 
 #: A database with more keys, such as results, is scanned for queues only on request.
 MAX_SCANNED_KEYS = 100_000
@@ -346,7 +347,7 @@ class _Collector:
             },
             failed_not_run=max(0, stored.failed_jobs - stored.evictable - stopping_jobs),
             stopped_sequences=stopped,
-            unique_keys=stored.unique_keys,
+            unique_keys=count_keys(self.store, name),
             failed_dropped=stored.evicted,
             usage=usage,
             usage_counters=counters,

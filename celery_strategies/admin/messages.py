@@ -20,7 +20,7 @@ from celery_strategies.broker.constants import (
     SEQUENCE_HEADER,
 )
 from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, Envelope
-from celery_strategies.broker.models.checkpoints import Checkpoint
+from celery_strategies.resumable.models import Checkpoint
 from celery_strategies.utils import is_number
 
 

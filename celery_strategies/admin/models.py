@@ -13,9 +13,9 @@ from functools import lru_cache
 from typing import Any
 
 from celery_strategies.admin.snapshot import FINISHED_STATES, JobState
-from celery_strategies.broker.models import UniqueMode
 from celery_strategies.broker.models.ids import parse_name
 from celery_strategies.broker.operations.browse import StoredJob
+from celery_strategies.unique.models import UniqueMode
 
 
 @dataclass(frozen=True)

@@ -44,8 +44,6 @@ REDELIVERED_AT_FIELD = "redelivered_at_ms"
 INHERITED_HEADER = "fair_inherited"
 #: The header of a job whose tenant or group could not be determined, and of the jobs that would inherit it.
 UNRESOLVED_HEADER = "fair_unresolved"
-#: The header of a debounced job for which other jobs wait. No later call supersedes it.
-AWAITED_HEADER = "x-strategies-awaited"
 #: The message property that counts how often operators have retried a job.
 OPERATOR_RETRIES_PROPERTY = "operator_retries"
 #: The message property with the number of processes that have died with a job.

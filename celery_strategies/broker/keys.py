@@ -50,8 +50,6 @@ TEMPLATES = {
     "limit": "limit:<limit>",
     "blocked_queues": "blocked_queues:<limit>",
     "last_holder": "last_holder:<limit>",
-    "unique": "unique:<digest>",
-    "generations": "generations:<digest>",
     "audit_log": "audit_log:<stream>",
     "audited": "audited:<digest>",
     "foreign_value": "displaced:<key>",
@@ -63,8 +61,6 @@ TEMPLATES = {
     "consumers": "{<queue>}:consumers",
     "marker": "{<queue>}:marker",
     "last_marker": "{<queue>}:last_marker",
-    "yield_claim": "{<queue>}:yield_claim",
-    "yield_candidate": "{<queue>}:yield_candidate",
     "classifier": "{<queue>}:classifier",
     "run_times": "{<queue>}:run_times",
     "timers": "{<queue>}:timers",
@@ -73,7 +69,6 @@ TEMPLATES = {
     "unreported": "{<queue>}:unreported",
     "evictable": "{<queue>}:evictable",
     "protected": "{<queue>}:protected",
-    "unique_keys": "{<queue>}:unique_keys",
     "stats": "{<queue>}:stats",
     "usage": "{<queue>}:usage",
     "usage_reports": "{<queue>}:usage_reports",
@@ -220,14 +215,6 @@ class Keys:
         """Return the key of the sorted set of the failed jobs that the retention may drop."""
         return self._build("evictable", queue)
 
-    def unique(self, key: str) -> str:
-        """Return the key of the hash that names the job which holds a unique key."""
-        return self._build("unique", key)
-
-    def unique_keys(self, queue: str) -> str:
-        """Return the key of the sorted set of the unique keys that a queue's jobs hold."""
-        return self._build("unique_keys", queue)
-
     def classifier(self, queue: str) -> str:
         """Return the key that exists while a queue's backlog is being classified."""
         return self._build("classifier", queue)
@@ -254,6 +241,10 @@ class Keys:
     def last_marker(self, queue: str) -> str:
         """Return the key with the number of a queue's latest marker."""
         return self._build("last_marker", queue)
+
+    def format(self, template: str, *parameters: str | int) -> str:
+        """Return the key for a feature's template and its parameters."""
+        return self.root + PARAMETER.sub("%s", template) % parameters
 
     def _build(self, name: str, *parameters: str | int) -> str:
         """Return the key for a template and its parameters."""

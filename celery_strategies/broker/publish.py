@@ -1,4 +1,4 @@
-"""Write messages over a producer's own connections: many in one round trip, or one under a unique key.
+"""Write messages over a producer's own connections: many in one round trip, or one by a script.
 
 Every producer imports this module, so it imports redis-py only when it is used.
 
@@ -8,16 +8,14 @@ Kombu's channel has one key prefix. A cluster's channel has several, each on its
 
 from __future__ import annotations
 
-import json
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from itertools import groupby
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.keys import Keys, KombuNames
-from celery_strategies.broker.models import UniqueClaim, UniqueMode
 from celery_strategies.broker.scripts import load_script
 
 #: Messages per LPUSH. Redis is single-threaded, so a larger command would delay other clients.
@@ -26,56 +24,40 @@ BATCH_SIZE = 500
 TRANSACTION_SIZE = 1000
 
 
-class UniqueCall(NamedTuple):
-    """A call of a unique or debounced task, for ``publish_unique.lua``. Times are in milliseconds."""
+class ScriptedMessage(Protocol):
+    """A message that a script pushes, unless it finds that another job stands for the call."""
 
-    #: The serialized envelope.
-    message: str
-    key: str
-    token: str
-    mode: UniqueMode
-    #: Only a ``call`` can be dropped. A ``step`` of a canvas takes a free key, and a ``retry`` keeps its job's.
-    kind: Literal["call", "step", "retry"]
-    id: str
-    task: str
-    queue: str
-    priority: int
-    #: The producer's Unix time.
-    now_ms: float
-    #: Until the job's ETA, or the wait of a debounced job.
-    delay_ms: float = 0
-    expires_at: float | None = None
-    max_wait_ms: float | None = None
-    #: The token of a job whose result is stored, and which therefore no longer holds the key, although it is not acked.
-    finished_token: str | None = None
+    @property
+    def script(self) -> str:
+        """The name of the script."""
 
-    def get_arguments(self) -> tuple[str, str]:
+    @property
+    def key(self) -> str:
+        """Messages of a queue with the same key must meet under the same key prefix."""
+
+    @property
+    def id(self) -> str:
+        """The message's task id."""
+
+    def get_arguments(self) -> Sequence[str]:
         """Return the arguments of the script."""
-        fields = {name: value for name, value in self._asdict().items() if value is not None}
-        return json.dumps({**fields, "message": None, "priority": str(self.priority)}), self.message
+
+    def resolve_job_id(self, app: Any, channel: Any, reply: Any) -> str:
+        """Return the id of the job that stands for the call, given the reply of the script."""
 
 
-class PublishResult(NamedTuple):
-    """The new job, or the existing job if the call is a duplicate."""
-
-    id: str
-    #: The token of an earlier job that is running, if a result for its id would show that it has ended. Else empty.
-    running_token: str
+#: Serialized and scripted messages, oldest first, by queue and by the list's name without the key prefix.
+Batch: TypeAlias = defaultdict[tuple[str, str], list[str | ScriptedMessage]]
+#: Scripted messages, each with the reply of its script.
+Replies: TypeAlias = list[tuple[ScriptedMessage, Any]]
 
 
-#: Serialized messages and unique calls, oldest first, by queue and by the list's name without the key prefix.
-Batch: TypeAlias = defaultdict[tuple[str, str], list[str | UniqueCall]]
-
-
-def push_messages(channel: Any, batch: Batch) -> dict[tuple[str, str], PublishResult]:
+def push_messages(channel: Any, batch: Batch) -> Replies:
     """Append messages to their lists in a single pipeline, or on a cluster in some for each key prefix.
 
     Args:
         channel: A channel of Kombu's Redis transport.
         batch: The messages.
-
-    Returns:
-        The result of each unique call, by the call's token and queue.
 
     Raises:
         OperationalError: The connection failed. Some messages may have been written.
@@ -86,23 +68,23 @@ def push_messages(channel: Any, batch: Batch) -> dict[tuple[str, str], PublishRe
     is_cluster = hasattr(channel, "choose_key_prefix")
     for (queue, name), messages in batch.items():
         for message in messages:
-            key = message.key if isinstance(message, UniqueCall) else None
-            prefix = _choose_prefix(channel, queue, key)
+            key = None if isinstance(message, str) else message.key
+            prefix = choose_prefix(channel, queue, key)
             number = counts[prefix] // TRANSACTION_SIZE if is_cluster else 0
             parts[prefix, number][queue, name].append(message)
             counts[prefix] += 1
-    results = {}
+    replies: Replies = []
     try:
         for (prefix, _), part in parts.items():
-            results.update(_push_part(channel, prefix, part))
+            replies += _push_part(channel, prefix, part)
     except channel.connection_errors as error:
         raise OperationalError(str(error)) from error
-    return results
+    return replies
 
 
-def _push_part(channel: Any, prefix: str, batch: Batch) -> dict[tuple[str, str], PublishResult]:
+def _push_part(channel: Any, prefix: str, batch: Batch) -> Replies:
     """Do the work of :func:`push_messages` for one key prefix."""
-    keys, tokens = get_channel_keys(channel, prefix), dict[int, tuple[str, str]]()
+    keys, scripted = get_channel_keys(channel, prefix), dict[int, ScriptedMessage]()
     with get_plain_client(channel, prefix).pipeline(transaction=False) as pipeline:
         for (_, name), messages in batch.items():
             for is_plain, group in groupby(messages, lambda message: isinstance(message, str)):
@@ -112,26 +94,15 @@ def _push_part(channel: Any, prefix: str, batch: Batch) -> dict[tuple[str, str],
                         pipeline.lpush(keys.prefix + name, *run[start : start + BATCH_SIZE])
                 else:
                     for call in run:
-                        script = load_script("publish_unique", keys.names)
-                        if not tokens:  # Loading it after a refusal would break the order.
+                        script = load_script(call.script, keys.names)
+                        if not scripted:  # Loading it after a refusal would break the order.
                             pipeline.script_load(script.source)
-                        tokens[len(pipeline)] = call.token, call.queue
+                        scripted[len(pipeline)] = call
                         pipeline.evalsha(
                             script.sha1, 1, keys.nothing, keys.prefix, *call.get_arguments()
                         )
         replies = pipeline.execute()
-    return {token: _parse_result(replies[index]) for index, token in tokens.items()}
-
-
-def push_unique(channel: Any, call: UniqueCall) -> PublishResult:
-    """Publish one unique call in one round trip. Raises the errors of redis-py, on which Kombu tries again."""
-    prefix = _choose_prefix(channel, call.queue, call.key)
-    return _parse_result(_run_script(channel, prefix, "publish_unique", *call.get_arguments()))
-
-
-def release_unique(channel: Any, claim: UniqueClaim) -> None:
-    """Free the key of a message that a stock worker has received over this channel."""
-    _run_script(channel, channel.global_keyprefix or "", "release_unique", claim.encode())
+    return [(message, replies[index]) for index, message in scripted.items()]
 
 
 def get_plain_client(channel: Any, prefix: str | None = None) -> Any:
@@ -151,20 +122,15 @@ def get_plain_client(channel: Any, prefix: str | None = None) -> Any:
     return client
 
 
-def _choose_prefix(channel: Any, queue: str, unique_key: str | None) -> str:
-    """Return the key prefix for a new job."""
+def choose_prefix(channel: Any, queue: str, key: str | None) -> str:
+    """Return the key prefix for a new job. Jobs with the same *key* get the same one."""
     if hasattr(channel, "choose_key_prefix"):
-        return channel.choose_key_prefix(queue, unique_key)
+        return channel.choose_key_prefix(queue, key)
     return channel.global_keyprefix or ""
 
 
-def _parse_result(reply: Sequence[Any]) -> PublishResult:
-    """Parse the reply of ``publish_unique.lua``."""
-    return PublishResult(reply[0].decode(), reply[1].decode())
-
-
-def _run_script(channel: Any, prefix: str, name: str, *arguments: str) -> Any:
-    """Run ``<name>.lua`` over one of a channel's connections."""
+def run_script(channel: Any, prefix: str, name: str, *arguments: str) -> Any:
+    """Run ``<name>.lua`` over a channel. Raises the errors of redis-py, on which Kombu tries again."""
     from redis.exceptions import NoScriptError
 
     keys, client = get_channel_keys(channel, prefix), get_plain_client(channel, prefix)

@@ -8,6 +8,8 @@ that a script shares with Python, so that no value is written twice:
 - ``kombu_names.SEP`` with that field of ``KombuNames``,
 - and ``keys.state(queue)`` with the concatenation that its entry of ``TEMPLATES`` in ``keys.py`` describes.
 
+A feature adds its own names through ``lua_names`` in ``features.py``.
+
 A literal costs a call nothing, unlike a table or a function. A misspelled name fails here, before Redis runs anything.
 """
 
@@ -15,6 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections import ChainMap
 from enum import Enum
 from functools import cache
 from itertools import zip_longest
@@ -23,13 +26,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import NamedTuple
 
+from celery_strategies import features
 from celery_strategies.broker import constants, models
 from celery_strategies.broker.keys import DEFAULT_NAMES, PARAMETER, TEMPLATES, KombuNames
 
-LUA_DIRECTORY = Path(__file__).parent / "lua"
-#: The folders only group the files by subject. ``ack.lua`` is a script, and ``_clock.lua`` is the module ``clock``.
-_PATHS = {path.stem: path for path in LUA_DIRECTORY.glob("*/*.lua")}
-SCRIPT_NAMES = tuple(sorted(name for name in _PATHS if name[0] != "_"))
+#: The Lua files of the core and of the features. ``ack.lua`` is a script, and ``_clock.lua`` is the module ``clock``.
+PATHS = {path.stem: path for path in Path(__file__).parents[1].glob("*/lua/**/*.lua")}
+SCRIPT_NAMES = tuple(sorted(name for name in PATHS if name[0] != "_"))
 #: The scripts that run for each job, or several times a second. They are also functions: see ``functions.py``.
 FUNCTION_SCRIPTS = (
     "ack",
@@ -134,7 +137,14 @@ def read_source(name: str) -> str:
 @cache
 def _read_files() -> dict[str, str]:
     """Read all Lua files at once. An upgrade in place may replace them before a worker needs its last script."""
-    return {name: path.read_text(encoding="utf-8") for name, path in _PATHS.items()}
+    return {name: path.read_text(encoding="utf-8") for name, path in PATHS.items()}
+
+
+@cache
+def get_templates() -> dict[str, str]:
+    """Return the templates of all keys, including those of the features."""
+    extra = (getattr(module, "TEMPLATES", {}) for module in features.load("lua_names"))
+    return dict(ChainMap(TEMPLATES, *extra))
 
 
 def _insert_values(source: str, kombu_names: KombuNames) -> str:
@@ -144,8 +154,13 @@ def _insert_values(source: str, kombu_names: KombuNames) -> str:
         AttributeError: Python has no such name.
     """
     fields = {name.upper(): value for name, value in kombu_names._asdict().items()}
+    extra = {
+        name: value for each in features.load("lua_names") for name, value in vars(each).items()
+    }
     shared = SimpleNamespace(
-        constants=constants, models=models, kombu_names=SimpleNamespace(**fields)
+        constants=SimpleNamespace(**{**extra, **vars(constants)}),
+        models=SimpleNamespace(**{**extra, **vars(models)}),
+        kombu_names=SimpleNamespace(**fields),
     )
     return re.sub(
         r"\b(?:constants|models|kombu_names)\.(?!py\b)\w+(?:\.\w+)?",
@@ -179,9 +194,10 @@ def _expand_key(match: re.Match[str]) -> str:
     if name == "unacked_index":
         return "(ARGV[1] .. kombu_names.UNACKED_INDEX_KEY)"
     # The parts alternate between text and the names of parameters.
-    texts, values = PARAMETER.split(TEMPLATES[name])[::2], re.findall(_ARGUMENT, arguments)
+    template = get_templates()[name]
+    texts, values = PARAMETER.split(template)[::2], re.findall(_ARGUMENT, arguments)
     if len(values) != len(texts) - 1:
-        raise ValueError(f"{match[0]} does not fit the template {TEMPLATES[name]}")
+        raise ValueError(f"{match[0]} does not fit the template {template}")
     terms = ["key_root"]
     for text, value in zip_longest(texts, values):
         terms += filter(None, (text and _to_literal(text), value and f"({value.strip()})"))

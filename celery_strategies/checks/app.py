@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping
 
 from celery import Celery, signals
 from celery.app.defaults import DEFAULTS
 from celery.utils.imports import symbol_by_name
 
+from celery_strategies import features
 from celery_strategies.checks.registry import Finding, register
-from celery_strategies.execution.checkpointer import get_checkpoint_timeout, is_resumable
 from celery_strategies.execution.coroutines import has_async_function, is_awaited_by_worker
 from celery_strategies.execution.tasks import has_custom_strategy
 from celery_strategies.publishing.signatures import check_task
@@ -68,17 +67,10 @@ def check_settings(
 
 
 @register("app")
-def check_checkpoints(app: Celery, settings: Settings, _: object) -> Iterator[Finding]:
-    """Warn about options that have no effect. That is not an error, because the jobs may go to other workers."""
-    pool = settings.pool
-    for task in app.tasks.values():
-        if not is_resumable(task) and getattr(task, "time_slice", None) is not None:
-            message = f"the time_slice of task {task.name} has no effect without resumable=True"
-            yield Finding.warning("tasks", message, "set that, or remove time_slice")
-        can_stop = pool in ("prefork", "gevent") or (pool == "asyncio" and has_async_function(task))
-        if get_checkpoint_timeout(task) < math.inf and not can_stop:
-            message = f"the checkpoint_timeout of task {task.name} has no effect: the {pool} pool cannot stop its jobs"
-            yield Finding.warning("tasks", message, "route it to a prefork worker")
+def check_features(*arguments: object) -> Iterator[Finding]:
+    """Run the checks of the features."""
+    for check in features.load("app_checks"):
+        yield from check(*arguments)
 
 
 @register("app")

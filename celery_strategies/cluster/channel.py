@@ -15,11 +15,13 @@ from celery import current_app
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.keys import PARAMETER
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.models.records import format_time_bound
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.publish import get_channel_keys, get_plain_client
+from celery_strategies.broker.scripts import get_templates
 from celery_strategies.cluster.control import REVOKE_RETENTION
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.publishing.sender import get_used_priorities
@@ -68,7 +70,8 @@ def purge_hidden_jobs(channel: Any, queue: str, already_deleted: int) -> int:
 def _has_own_keys(store: OperatorStore, queue: QueueSpec) -> bool:
     """Return whether a queue has keys that Kombu's purge has left."""
     keys, name = store.keys, queue.name
-    own_keys = [keys.state(name), keys.scheduled(name), *keys.usage(name), keys.unique_keys(name)]
+    templates = (each for each in get_templates().values() if PARAMETER.findall(each) == ["queue"])
+    own_keys = [keys.format(each, name) for each in templates]
     try:
         return bool(store.connection.execute("EXISTS", *own_keys, *keys.kombu_lists([queue])))
     except ResponseError:  # An ACL may forbid these keys to an app that does not use the package.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from binascii import a2b_base64
+from functools import partial
 from typing import Any, Protocol, cast
 
 from kombu.transport.virtual.base import Message
@@ -22,20 +23,15 @@ from celery_strategies.broker.models import (
     Reservation,
     decode_envelope,
 )
-from celery_strategies.broker.store import Store
 from celery_strategies.broker.usage.encoding import encode_stats_entry
 from celery_strategies.broker.usage.models import OutcomeKind
 from celery_strategies.consumer.outcomes import (
     Aborted,
-    BackedOff,
     Discarded,
-    Failed,
+    Ending,
     Finished,
     Outcome,
     Requeued,
-    Scheduled,
-    Throttled,
-    Yielded,
     postpone,
 )
 from celery_strategies.consumer.slot import Slot
@@ -67,9 +63,9 @@ class Delivery:
     reject_as: Aborted | None = None
     #: When the job has started, in ``time.monotonic()`` seconds.
     started_at: float | None = None
-    #: The seconds for which the job has run before it has yielded.
+    #: The seconds for which the job has run in earlier deliveries that this one continues.
     earlier_run_time = 0.0
-    #: Whether the job's soft time limit has been raised, in this run or before a yield. It is raised only once.
+    #: Whether the job's soft time limit has been raised, in this run or in one of those. It is raised only once.
     has_soft_timed_out = False
 
     def __init__(self, slot: Slot, reservation: Reservation) -> None:
@@ -177,32 +173,16 @@ class Delivery:
         if isinstance(outcome, Finished):
             self.slot.pending_ack = self.reservation.tag
         else:
-            self.slot.call_with_retry(
-                lambda store: self._write(store, outcome), has_started=isinstance(outcome, Yielded)
+            tag, entry = self.reservation.tag, self.slot.state.stats_entry
+            has_started, max_deliveries = (
+                self.started_at is not None,
+                self.context.settings.max_deliveries,
             )
-            if isinstance(outcome, (Scheduled, Throttled, BackedOff, Yielded)):
+            write = partial(outcome.write, ending=Ending(tag, has_started, entry, max_deliveries))
+            self.slot.call_with_retry(write, has_started=outcome.is_after_run)
+            if outcome.sets_timer:
                 self.slot.request_promotion()
         self.outcome = outcome
-
-    def _write(self, store: Store, outcome: Outcome) -> None:
-        """Run the script that ends the reservation. For ``Throttled`` and ``Lost``, another script has done that."""
-        tag, counted_as = self.reservation.tag, self.slot.state.stats_entry
-        match outcome:
-            case Discarded():
-                store.ack(tag, started=False)
-            case Requeued(reason):
-                store.requeue(tag, reason, self.context.settings.max_deliveries)
-            case Scheduled(due_at, placement):
-                store.schedule(tag, due_at, placement)
-            case BackedOff(properties, delay, target, starts_over):
-                store.back_off(tag, properties, delay, target, counted_as, starts_over)
-            case Yielded(properties):
-                store.yield_job(tag, properties, counted_as)
-            case Failed(error, with_arguments):
-                store.keep_failed(tag, error, counted_as, with_arguments=with_arguments)
-            case Aborted(reason, cause, traceback):
-                started = self.started_at is not None
-                store.fail_job(tag, reason, cause, started=started, traceback=traceback)
 
     def close(self) -> None:
         """End the job's run, and ignore further acks and rejects.

@@ -1,4 +1,4 @@
-"""The ways in which a delivery can end. ``Delivery.settle`` writes each of them to Redis."""
+"""The ways in which a delivery can end. Each writes itself to Redis when ``Delivery.settle`` asks for that."""
 
 from __future__ import annotations
 
@@ -6,18 +6,39 @@ import random
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from celery_strategies.broker.models import (
+    DeliveryTag,
     FailureCause,
     LimitId,
     Placement,
     RaisedError,
     RequeueReason,
 )
+from celery_strategies.broker.store import Store
+
+
+class Ending(NamedTuple):
+    """What an outcome needs to know about its delivery."""
+
+    tag: DeliveryTag
+    has_started: bool
+    #: How the statistics count the attempt.
+    stats_entry: bytes
+    max_deliveries: int
 
 
 class Outcome:
     """How a delivery ends."""
+
+    #: Whether the job waits for a timer afterwards, which the sidecar must then plan for.
+    sets_timer = False
+    #: Whether a stopping worker retries the write as for a running job, although the slot's phase no longer says so.
+    is_after_run = False
+
+    def write(self, store: Store, ending: Ending) -> None:
+        """Run the script that ends the reservation. By default, another script does that."""
 
 
 class Finished(Outcome):
@@ -27,9 +48,14 @@ class Finished(Outcome):
 class Discarded(Outcome):
     """The job has expired or was revoked. Its message is deleted, and its tenant and limits are not charged."""
 
+    def write(self, store: Store, ending: Ending) -> None:
+        store.ack(ending.tag, started=False)
+
 
 class Throttled(Outcome):
     """The job waits in Redis for a limit or a pause. The script that refused the job has ended its reservation."""
+
+    sets_timer = True
 
 
 class Lost(Outcome):
@@ -42,6 +68,9 @@ class Requeued(Outcome):
 
     reason: RequeueReason
 
+    def write(self, store: Store, ending: Ending) -> None:
+        store.requeue(ending.tag, self.reason, ending.max_deliveries)
+
 
 @dataclass
 class Scheduled(Outcome):
@@ -49,6 +78,10 @@ class Scheduled(Outcome):
 
     due_at: float
     placement: Placement
+    sets_timer = True
+
+    def write(self, store: Store, ending: Ending) -> None:
+        store.schedule(ending.tag, self.due_at, self.placement)
 
 
 def postpone(delay: float) -> Scheduled:
@@ -64,13 +97,11 @@ class BackedOff(Outcome):
     delay: float
     target: Sequence[LimitId] | str
     starts_over: bool
+    sets_timer = True
 
-
-@dataclass
-class Yielded(Outcome):
-    """The job has stopped at a checkpoint, and resumes later from these properties of its record."""
-
-    properties: str
+    def write(self, store: Store, ending: Ending) -> None:
+        tag, entry = ending.tag, ending.stats_entry
+        store.back_off(tag, self.properties, self.delay, self.target, entry, self.starts_over)
 
 
 @dataclass
@@ -81,6 +112,10 @@ class Failed(Outcome):
     #: If False, the job is kept only to stop its ordered sequence, and cannot be retried.
     with_arguments: bool = True
 
+    def write(self, store: Store, ending: Ending) -> None:
+        tag, entry = ending.tag, ending.stats_entry
+        store.keep_failed(tag, self.error, entry, with_arguments=self.with_arguments)
+
 
 @dataclass
 class Aborted(Outcome):
@@ -89,3 +124,7 @@ class Aborted(Outcome):
     reason: str
     cause: FailureCause
     traceback: str = ""
+
+    def write(self, store: Store, ending: Ending) -> None:
+        tag, started = ending.tag, ending.has_started
+        store.fail_job(tag, self.reason, self.cause, started=started, traceback=self.traceback)

@@ -53,8 +53,8 @@ class Slot:
         #: What the next fetch acks, and the last ack that Redis has confirmed.
         self.pending_ack: DeliveryTag | None = None
         self.last_ack: DeliveryTag | None = None
-        #: The queue for which the last job has yielded. The next fetch tries it first, unless ranks decide.
-        self.waiting_queue: str | None = None
+        #: The queue for which the last job has given up the slot. The next fetch tries it first, unless ranks decide.
+        self.preferred_queue: str | None = None
         #: When the last fetch began, and when the last fetch after a job did. In ``time.monotonic()`` seconds.
         self._fetched_at = self._job_ended_at = -math.inf
 
@@ -90,12 +90,14 @@ class Slot:
                 call_number=state.call_number,
                 stats_entry=state.stats_entry,
                 woken_for=self._get_wakeup_queue() if is_woken else "",
-                yielded_for=None if context.settings.strategy == "priority" else self.waiting_queue,
+                preferred_queue=None
+                if context.settings.strategy == "priority"
+                else self.preferred_queue,
                 on_timer=self.request_promotion,
             )
         finally:
             self.stores.put(store)
-        self.waiting_queue = None
+        self.preferred_queue = None
         if self.pending_ack:
             self.last_ack, self.pending_ack = self.pending_ack, None
         if is_woken and wakeup_number == worker.wakeup_number:
@@ -126,7 +128,7 @@ class Slot:
         """Repeat an operation until Redis has confirmed it.
 
         A refused call is repeated too. A child whose main process has died raises ConnectionLost at the first error.
-        *has_started* is for a job that yields, whose phase no longer shows that it has started.
+        *has_started* is for a job whose phase no longer shows that it has started.
 
         Raises:
             ConnectionLost: The worker is stopping. For a job that has started, only after ``FINAL_ACK_TIMEOUT``.

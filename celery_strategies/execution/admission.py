@@ -1,7 +1,7 @@
 """Admission: the gates that a fetched job must pass before Celery runs it.
 
 A gate returns None to let the job pass, or the outcome with which its delivery ends instead. ``GATES``, at the end of
-this module, gives their order.
+this module, gives their order. Those of the features follow.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from celery.utils.log import get_logger
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from celery.worker import state
 
-from celery_strategies.broker.constants import AWAITED_HEADER, SEQUENCE_HEADER
+from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import Admission, FailureCause, LimitId, Placement, TaskLimit
 from celery_strategies.consumer.outcomes import (
     Aborted,
@@ -31,7 +31,6 @@ from celery_strategies.errors import LimitError
 from celery_strategies.execution.delivery import TaskDelivery
 from celery_strategies.execution.requests import get_arguments
 from celery_strategies.publishing.tenant import parse_tenant_name
-from celery_strategies.publishing.unique import has_readable_results, has_result
 from celery_strategies.settings import LimitRule
 
 logger = get_logger(__name__)
@@ -105,45 +104,10 @@ def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | N
             delivery.limits = call.get_limits(args, kwargs, parse_tenant_name(header))
         except LimitError as error:
             return Aborted(str(error), FailureCause.ERROR)
-    limits = [*_get_pause(delivery, call), *delivery.limits]
-    claim = delivery.unique_claim
-    if claim and claim.mode == "debounce":
-        # A call during a run must not start before that run has ended.
-        limits.append(TaskLimit(f"debounce of {call.task_name}[{claim.key}]", LimitRule(1)))
+    limits = [*_get_pause(delivery, call), *delivery.limits, *delivery.extra_limits]
     # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
     is_needed = limits or delivery.reservation.throttled_by or delivery.resumes
     return _acquire(delivery, limits) if is_needed else None
-
-
-def free_unique_key(delivery: TaskDelivery, call: Call) -> Outcome | None:
-    """Free the key of a job that is unique until it starts, or debounced. A later call may make the latter wait."""
-    claim, slot = delivery.unique_claim, delivery.slot
-    if not claim or claim.mode == "end":
-        return None
-    verdict = slot.call_with_retry(lambda store: store.start_unique(delivery.reservation.tag))
-    if verdict is False:
-        return Throttled()
-    if isinstance(verdict, str) and not delivery.envelope["headers"].get(AWAITED_HEADER):
-        delivery.superseded_by = verdict
-    if claim.mode == "debounce":
-        # The message is that of the last call. Retries must go to where the job was published or moved to.
-        delivery_info = delivery.envelope["properties"]["delivery_info"]
-        delivery_info.update(exchange="", routing_key=delivery.reservation.queue)
-    return None
-
-
-def await_own_result(delivery: TaskDelivery, call: Call) -> None:
-    """Let the result of a job that is unique until its end free its key, unless the id has an older result."""
-    claim, task = delivery.unique_claim, call.task
-    if not (claim and claim.mode == "end" and task and has_readable_results(task)):
-        return
-    try:
-        is_reused = has_result(task, str(call.fields.get("id")))
-    except Exception as error:  # The job can run without this.
-        logger.warning("Cannot look up the state of a job of task %s: %r", task.name, error)
-        return
-    if not is_reused:
-        delivery.slot.call_with_retry(lambda store: store.await_result(delivery.reservation.tag))
 
 
 def wait_for_pause(delivery: TaskDelivery, call: Call) -> Outcome | None:
@@ -221,7 +185,5 @@ def _parse_time(value: Any, name: Literal["ETA", "expires"]) -> float:
 
 #: The gates of a job, in order. Those that use something up come last, so that a job which is stopped has used nothing.
 GATES = (discard_if_expired_or_revoked, wait_for_eta, wait_for_pause_and_limits)
-#: The gates of a job that is unique or debounced.
-UNIQUE_JOB_GATES = (*GATES, free_unique_key, await_own_result)
 #: The gates of a job whose task this worker does not know. Celery rejects a job that passes them.
 UNKNOWN_TASK_GATES = (wait_for_eta, wait_for_pause, wait_for_other_worker)

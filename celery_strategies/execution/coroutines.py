@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar, copy_context
 from functools import partial, wraps
@@ -44,6 +44,23 @@ BLOCKING_THRESHOLD = 0.5
 _current_coroutine: ContextVar[CoroutineJob | None] = ContextVar("current_coroutine", default=None)
 #: Set in the coroutine of a task that a job has called directly. Celery pops the call's request before that runs.
 direct_call: ContextVar[tuple[Task, Context] | None] = ContextVar("direct_call", default=None)
+
+
+class Reply:
+    """What ``checkpoint()`` and ``settle_cost()`` return. Awaiting it waits for their call to Redis."""
+
+    def __init__(
+        self, call: asyncio.Future[None] | None = None, then: Callable[[], None] = lambda: None
+    ) -> None:
+        self._call, self._then = call, then
+
+    def __await__(self) -> Generator[Any, None, None]:
+        if self._call is not None:
+            yield from self._call
+            self._then()
+
+
+DONE = Reply()
 
 
 class CoroutineJob:

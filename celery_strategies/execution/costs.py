@@ -8,7 +8,7 @@ from collections.abc import Awaitable
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.errors import LimitError
 from celery_strategies.execution import coroutines, upstream
-from celery_strategies.execution.checkpointer import DONE, Reply
+from celery_strategies.execution.coroutines import DONE, Reply
 from celery_strategies.execution.current import get_current_delivery, running_deliveries
 from celery_strategies.execution.delivery import TaskDelivery
 from celery_strategies.execution.shield import shielded

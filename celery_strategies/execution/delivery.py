@@ -7,7 +7,6 @@ import os
 import sys
 import threading
 import time
-import weakref
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
@@ -23,21 +22,18 @@ from celery.utils.log import get_logger
 from celery.worker.request import Request
 from celery.worker.state import task_ready
 
-from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, DUE_AT_PROPERTY
+from celery_strategies import features
+from celery_strategies.broker.constants import DUE_AT_PROPERTY
 from celery_strategies.broker.models import (
     BACKOFF_SINCE_PROPERTY,
-    Checkpoint,
     FailureCause,
     LimitId,
     RequeueReason,
     TaskLimit,
-    UniqueClaim,
-    Verdict,
     encode_properties,
     is_broadcast_queue,
 )
 from celery_strategies.broker.pool import StorePool
-from celery_strategies.broker.usage.encoding import encode_yield_entry
 from celery_strategies.consumer.delivery import Delivery
 from celery_strategies.consumer.outcomes import (
     Aborted,
@@ -47,12 +43,10 @@ from celery_strategies.consumer.outcomes import (
     Lost,
     Outcome,
     Requeued,
-    Yielded,
 )
 from celery_strategies.errors import truncate_line
 from celery_strategies.execution import upstream
 from celery_strategies.execution.backoff import Backoff, get_max_backoff
-from celery_strategies.execution.checkpointer import JobCheckpointer, get_checkpoint_timeout
 from celery_strategies.execution.current import (
     call_as_current,
     get_current_delivery,
@@ -67,6 +61,8 @@ from celery_strategies.execution.failures import (
     should_keep_failed,
     unwrap_exception,
 )
+from celery_strategies.execution.hooks import RunHooks
+from celery_strategies.execution.hooks import TraceResult as TraceResult
 from celery_strategies.ipc.table import Phase
 
 logger = get_logger(__name__)
@@ -76,12 +72,8 @@ REJECT_CAUSE = FailureCause.REPORTED if CELERY_VERSION >= (5, 7) else FailureCau
 #: From version 5.7 on, a request turns a task's SystemExit into WorkerLostError itself.
 HANDLES_EXIT = CELERY_VERSION >= (5, 7)
 
-#: What Celery's tracer returns: whether the task failed, its result or ``ExceptionInfo``, and the run time.
-TraceResult: TypeAlias = tuple[int, Any, float]
 #: Celery's tracer, bound to the arguments of one job.
 Trace: TypeAlias = Callable[[], TraceResult]
-#: Takes the place of a result if a checkpoint has stopped the job.
-INTERRUPTED: TraceResult = (1, object(), 0)
 
 #: The job that a slot is processing. Unlike ``current_delivery``, it is also set before and after the task runs.
 held_delivery: ContextVar[TaskDelivery | None] = ContextVar("held_delivery", default=None)
@@ -100,7 +92,7 @@ class TaskDelivery(Delivery):
     #: Set when Celery submits the job to its pool.
     request: Request
     time_limits: TimeLimits
-    #: The seconds after which the slot's hard deadline ends the job: its hard time limit, or its checkpoint timeout.
+    #: The seconds after which the slot's hard deadline ends the job: its hard time limit, or a feature's timeout.
     time_limit: float | None = None
     #: The Unix time in seconds before which the job must not start, if any. Set by admission.
     eta: float | None = None
@@ -111,12 +103,13 @@ class TaskDelivery(Delivery):
     #: The locks that it has acquired, and whether it has kept all of them since its last run. Set by admission.
     locks: Sequence[TaskLimit] = ()
     has_kept_locks = False
-    #: None unless the job is unique or debounced.
-    unique_claim: UniqueClaim | None = None
-    #: If the job is debounced, the task id of any later job of its key that has started. Set by admission.
-    superseded_by: str | None = None
+    #: More limits that the job must acquire, and what is called with its request in place of the run. Set by features.
+    extra_limits: Sequence[TaskLimit] = ()
+    run_instead: Callable[[Request], None] | None = None
+    #: Replaced by a feature that takes part in this job's run.
+    hooks = RunHooks()
     #: Whether the tracer has called the task's function, and whether that call is still without an outcome.
-    has_called_function = is_interruptible = False
+    has_called_function = is_in_function = False
     #: Whether the job has met its hard time limit. If Redis then refuses the failure, a slot reports it later.
     has_timed_out = False
     #: Whether the job has published a retry.
@@ -127,55 +120,24 @@ class TaskDelivery(Delivery):
     raised: BaseException | None = None
     #: The exception that Celery has reported, which may also be a ``Retry``, ``Reject`` or ``Ignore``.
     _reported: BaseException | None = None
-    checkpointer_class = JobCheckpointer
-    #: None until the job needs one.
-    checkpointer: JobCheckpointer | None = None
-    #: Whether the job has yielded, and goes on now.
+    #: Whether this delivery continues an earlier one. The job has then started in time, and has paid its rates.
     resumes = False
     #: The ``expires`` of such a job, which its request does not have.
     expires: str | None = None
     #: When the hard time limit ends the job, in ``time.monotonic()`` seconds.
     _hard_deadline = math.inf
     #: Whether the task has stopped running.
-    _has_ended = False
+    has_ended = False
 
     def open(self) -> Outcome | None:
-        """Also note whether the job is unique, and whether it resumes after a yield."""
+        """Also let the features read the message."""
         if outcome := super().open():
             return outcome
         #: The values of ``settle_cost`` by the name of the limit, and a lock that keeps its calls to Redis in order.
         self.real_costs, self.costs_lock = dict[str, float](), threading.Lock()
-        self.unique_claim = UniqueClaim.from_envelope(self.envelope)
-        if CHECKPOINT_PROPERTY in self.envelope["properties"]:
-            saved = Checkpoint.from_envelope(self.envelope) or Checkpoint()
-            self.resumes, self.earlier_run_time = saved.has_yielded, saved.run_time or 0
-            self.has_soft_timed_out = saved.has_yielded and bool(saved.has_soft_timed_out)
+        for function in features.load("on_open"):
+            function(self)
         return None
-
-    def get_checkpointer(self) -> JobCheckpointer:
-        """Return the job's checkpointer. If several threads create one at once, they all get the same."""
-        if self.checkpointer is not None:
-            return self.checkpointer
-        job = weakref.proxy(self)  # A reference cycle would keep a large message in memory.
-        created = self.checkpointer_class(
-            job,
-            self.request,
-            self.locks,
-            self.has_kept_locks,
-            self.blocking_stores,
-            on_checkpoint=partial(TaskDelivery._set_hard_deadline, job),
-            # A broadcast copy has no other worker to go to, and a retry has taken over already.
-            may_yield=lambda: not job.is_broadcast_copy and not job.has_retried,
-            may_interrupt=lambda: job.is_interruptible,
-        )
-        if self._has_ended:
-            created.close()
-        return vars(self).setdefault("checkpointer", created)
-
-    @property
-    def is_interrupted(self) -> bool:
-        """Whether a checkpoint has raised, whatever the task has done with the exception."""
-        return self.checkpointer is not None and self.checkpointer.interrupted_by is not None
 
     @property
     def blocking_stores(self) -> StorePool:
@@ -207,34 +169,19 @@ class TaskDelivery(Delivery):
         """Run a job that has started, and find its outcome."""
         try:
             try:
-                result = self.execute(partial(self._trace_until_checkpoint, trace))
+                result = self.execute(partial(call_as_current, self, trace))
             finally:
-                self._has_ended = True
-                if self.checkpointer is not None:
-                    self.checkpointer.close()
+                self.has_ended = True
+                self.hooks.on_end()
                 self.slot.state.soft_deadline = self.slot.state.hard_deadline = math.inf
         except BaseException as error:
             self._report_escaped(error)
         else:
             if result and self.is_retry_cancelled:
                 task_ready(self.request)
-                self._report_cancellation()
-            elif result is INTERRUPTED:
-                self._report_interruption()
-            else:
+                self.report_cancellation()
+            elif not (result and self.hooks.report(result)):
                 self._report_result(result)
-
-    def _trace_until_checkpoint(self, trace: Trace) -> TraceResult:
-        """Call the tracer as the current job. Return ``INTERRUPTED`` if a checkpoint has stopped the job."""
-        result = call_as_current(self, trace)
-        if (
-            result[0]
-            and self.is_interrupted
-            and isinstance(error := unwrap_exception(result[1]), Ignore)
-        ):
-            drop_tracebacks(error)
-            return INTERRUPTED
-        return result
 
     def _start(self) -> Outcome | None:
         """Ack the job unless it has ``acks_late``, and mark it as running. Return an outcome if it must not start."""
@@ -244,9 +191,7 @@ class TaskDelivery(Delivery):
         if not task.acks_late and not self.ack_early():
             return Lost()
         state.started_at = time.time()
-        self._checkpoint_timeout = get_checkpoint_timeout(task)
-        soft, hard = self.time_limits
-        if soft or hard or self._checkpoint_timeout < math.inf:
+        if any(self.time_limits):
             self._start_time_limits()
         else:
             state.time_limit = state.soft_deadline = state.hard_deadline = math.inf
@@ -257,8 +202,8 @@ class TaskDelivery(Delivery):
             self.started_at = None
             slot.set_phase(Phase.FETCHED)
             return Requeued(RequeueReason.NOT_STARTED)
-        if CHECKPOINT_PROPERTY in self.envelope["properties"]:
-            self.get_checkpointer().note_start()
+        for function in features.load("on_start"):
+            function(self)
         self.start_run(self.eta or 0)
         request.on_accepted(self.pid, time.monotonic())
         if self.is_acked and task.acks_late and not self.ack_early():
@@ -267,18 +212,17 @@ class TaskDelivery(Delivery):
         return None
 
     def _start_time_limits(self) -> None:
-        """Set the slot's deadlines. Limits apply to the whole job, without its waits after a yield."""
+        """Set the slot's deadlines. Limits apply to the whole job, without the waits between its deliveries."""
         started_at = time.monotonic() - self.earlier_run_time
         soft_limit = None if self.has_soft_timed_out else self.time_limits.soft
         self.slot.state.soft_deadline = started_at + (soft_limit or math.inf)
         self._hard_deadline = started_at + (self.time_limits.hard or math.inf)
-        self._set_hard_deadline()
+        self.set_hard_deadline()
 
-    def _set_hard_deadline(self) -> None:
-        """Make the job end at its time limit, or if it does not reach a checkpoint within its timeout from now."""
-        state, deadline = self.slot.state, time.monotonic() + self._checkpoint_timeout
-        is_timeout_first = deadline < self._hard_deadline
-        self.time_limit = self._checkpoint_timeout if is_timeout_first else self.time_limits.hard
+    def set_hard_deadline(self, timeout: float = math.inf) -> None:
+        """Make the job end at its hard time limit, or in *timeout* seconds if that is sooner."""
+        state, deadline = self.slot.state, time.monotonic() + timeout
+        self.time_limit = timeout if deadline < self._hard_deadline else self.time_limits.hard
         state.time_limit = self.time_limit or math.inf
         state.hard_deadline = min(deadline, self._hard_deadline)
 
@@ -289,7 +233,7 @@ class TaskDelivery(Delivery):
         backlog, job by job, and discard work that is done. A job that has met a limit gets no such time.
         """
         state, now = self.slot.state, time.monotonic()
-        if not (self.is_interruptible or self.has_soft_timed_out or self.has_timed_out):
+        if not (self.is_in_function or self.has_soft_timed_out or self.has_timed_out):
             self._hard_deadline += seconds
             state.hard_deadline += seconds
             state.soft_deadline += seconds
@@ -322,8 +266,7 @@ class TaskDelivery(Delivery):
     def _get_backoff_start(self) -> float | None:
         """Return the Unix time of the job's first ``Backoff`` since it last made progress, if any."""
         since = self.envelope["properties"].get(BACKOFF_SINCE_PROPERTY)
-        has_progressed = self.checkpointer is not None and self.checkpointer.has_progressed
-        return since if isinstance(since, float) and not has_progressed else None
+        return since if isinstance(since, float) and not self.hooks.has_progressed() else None
 
     # Finding the outcome. The request acks or rejects the message, and these methods add what Celery does not do.
 
@@ -331,7 +274,7 @@ class TaskDelivery(Delivery):
         """Pass the tracer's result to the request, which calls ``on_failure`` or ``on_retry`` if necessary."""
         if result is None:
             if self.has_retried:
-                self._preserve_retry_order()
+                self.preserve_retry_order()
             return
         request, (failed, value, _) = self.request, result
         if not failed and not self.has_retried:
@@ -346,7 +289,7 @@ class TaskDelivery(Delivery):
             request.on_success(result)
             return
         if is_retry := self.has_retried or isinstance(error, Retry):
-            self._preserve_retry_order()
+            self.preserve_retry_order()
         request.on_success(result)
         # Task.retry() raises such a Reject if it cannot publish, on which Celery drops the message.
         reason = vars(error).get("reason") if isinstance(error, Reject) else None
@@ -363,34 +306,7 @@ class TaskDelivery(Delivery):
         else:
             self.record_failure(value)
 
-    def _report_interruption(self) -> None:
-        """End the run of a job that a checkpoint has stopped."""
-        request, checkpointer = self.request, self.get_checkpointer()
-        task_ready(request)
-        if self.has_retried:  # On its way out, the task has published a retry, which has the state.
-            self._preserve_retry_order()
-            self.count_as("retried", request.type)
-            request.acknowledge()
-        elif checkpointer.interrupted_by is Verdict.REQUEUED:
-            logger.warning(
-                "Task %s[%s] stops at a checkpoint, because another worker has taken it over",
-                request.type,
-                request.id,
-            )
-            self.settle(Lost())
-        elif checkpointer.interrupted_by is Verdict.CANCEL:
-            logger.info("Task %s[%s] is cancelled at a checkpoint", request.type, request.id)
-            self._report_cancellation()
-        else:
-            # If this process dies from now on, the job must resume. It may be back in its queue already.
-            self.slot.set_phase(Phase.FETCHED)
-            logger.info("Task %s[%s] yields at a checkpoint", request.type, request.id)
-            due_at = {DUE_AT_PROPERTY: round(time.time(), 3)}
-            self.slot.state.stats_entry = encode_yield_entry(request.type)
-            self.settle(Yielded(checkpointer.build_properties(self.run_time, **due_at)))
-            self.slot.waiting_queue = checkpointer.waiting_queue
-
-    def _report_cancellation(self) -> None:
+    def report_cancellation(self) -> None:
         """Record the job as revoked, and also the later steps of its chain, which Celery would leave pending."""
         request = self.request
         backend: Any = request.task.backend
@@ -407,7 +323,7 @@ class TaskDelivery(Delivery):
             raise error  # This child ends. The main process settles the message.
         if is_child and is_exit:
             self.slot.state.should_stop = True  # As in Celery, sys.exit() ends the task's process.
-        self._preserve_retry_order()
+        self.preserve_retry_order()
         info = capture_exception(WorkerLostError(repr(error))) if is_lost else ExceptionInfo()
         events = record_events(self.request)
         self.request.on_failure(info)
@@ -454,34 +370,29 @@ class TaskDelivery(Delivery):
                     backoff.limit,
                 )
         envelope, now = self.envelope, time.time()
-        latest = self.checkpointer.get_latest() if self.checkpointer else None
         times = {
             BACKOFF_SINCE_PROPERTY: self._get_backoff_start() or now,
             DUE_AT_PROPERTY: round(now + backoff.delay, 3),
         }
         target = [LimitId.for_task(each.name) for each in own] or task.name
-        starts_over = not (latest and latest.state) and not (self.request.expires or self.expires)
-        properties = encode_properties(envelope, latest, **times)
+        starts_over = self.hooks.starts_over() and not (self.request.expires or self.expires)
+        properties = encode_properties(envelope, **self.hooks.get_properties(), **times)
         return BackedOff(properties, backoff.delay, target, starts_over)
 
-    def _preserve_retry_order(self) -> None:
+    def preserve_retry_order(self) -> None:
         """If the job is ordered, put any retry that it has published first, while the job still blocks the rest."""
         if self.reservation.sequence_id:
             self.slot.call_with_retry(lambda store: store.classify_retry(self.reservation.tag))
 
     def settle(self, outcome: Outcome) -> None:
-        """Also send the costs that Redis lacks, and save the last checkpoint of a job that may run again."""
+        """First send the costs that Redis lacks, and call the hooks."""
         if self.limits and self.outcome is None and self.real_costs not in ({}, self.sent_costs):
             tag, costs = self.reservation.tag, self.real_costs.copy()
             self.slot.call_with_retry(
                 lambda store: store.settle_costs(tag, costs), has_started=True
             )
-        if (
-            self.checkpointer is not None
-            and self.outcome is None
-            and isinstance(outcome, (Requeued, Failed, Aborted))
-        ):
-            self.checkpointer.flush()
+        if self.outcome is None:
+            self.hooks.on_settle(outcome)
         super().settle(outcome)
 
     def close(self) -> None:

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial, wraps
+from types import MappingProxyType
 from typing import Any
 
 from celery import Celery, signals
 
 from celery_strategies.broker.connection import REDIS_ERRORS
-from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, LAST_ERROR_PROPERTY
-from celery_strategies.broker.models import Checkpoint, with_sequence_header
+from celery_strategies.broker.constants import LAST_ERROR_PROPERTY
+from celery_strategies.broker.models import with_sequence_header
 from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
@@ -23,8 +24,10 @@ from celery_strategies.execution.tasks import get_retry_cause
 from celery_strategies.execution.writes import repeat_backend_writes, repeat_publish
 from celery_strategies.utils import override_item
 
-#: Set while the main process reports the death of a child, whose job ``retry_on_worker_lost`` may retry.
-lost_job_checkpoint: ContextVar[Checkpoint | None] = ContextVar("lost_job_checkpoint", default=None)
+#: While the main process reports the death of a child: what the retry of ``retry_on_worker_lost`` would inherit.
+lost_job_properties = ContextVar[Mapping[str, object]](
+    "lost_job_properties", default=MappingProxyType({})
+)
 
 
 @contextmanager
@@ -97,13 +100,6 @@ def _send_unless_revoked(delivery: TaskDelivery, send: Callable[[], object]) -> 
     return None if delivery.is_retry_cancelled else send()
 
 
-def _annotate_lost_job(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options of a call, with the job's checkpoint if the call retries the job of a dead child."""
-    if not options.get("retries") or (checkpoint := lost_job_checkpoint.get()) is None:
-        return options
-    return {**options, CHECKPOINT_PROPERTY: checkpoint._replace(run_time=None)._asdict()}
-
-
 def _wrap_send_task(app: Celery) -> Callable[..., object]:
     """Return an ``app.send_task`` that outlasts an outage, and that tells the delivery about a retry."""
     send_task = partial(repeat_publish, app, app.send_task)
@@ -114,16 +110,13 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
         # Before the publish, after which another slot may run the retry under the same id.
         delivery = find_delivery(options.get("task_id")) if options.get("retries") else None
         if delivery is None:
-            return send_task(name, *args, **_annotate_lost_job(options))
+            inherited = lost_job_properties.get() if options.get("retries") else {}
+            return send_task(name, *args, **{**options, **inherited})
         options = _annotate_retry(delivery, name, options)
         # A position in one list means nothing in another.
-        is_same_task = name == delivery.request.type
-        if (
-            delivery.checkpointer
-            and is_same_task
-            and _has_same_arguments(delivery, *args, **options)
-        ):
-            options[CHECKPOINT_PROPERTY] = delivery.checkpointer.get_latest()._asdict()
+        properties = delivery.hooks.get_properties() if name == delivery.request.type else {}
+        if properties and _has_same_arguments(delivery, *args, **options):
+            options.update(properties)
         publish = partial(
             delivery.publish_retry,
             partial(_send_unless_revoked, delivery, partial(send_task, name, *args, **options)),

@@ -34,6 +34,7 @@ from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 
+from celery_strategies import features
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
 from celery_strategies.broker.constants import SENT_AT_HEADER
 from celery_strategies.broker.models import (
@@ -54,7 +55,6 @@ from celery_strategies.errors import LimitError
 from celery_strategies.execution import coroutines, upstream
 from celery_strategies.execution.admission import (
     GATES,
-    UNIQUE_JOB_GATES,
     UNKNOWN_TASK_GATES,
     Call,
     LimitFunction,
@@ -205,6 +205,7 @@ class TaskRunner(Consumer):
         self.task_buckets: dict[str, None] = {}
         upstream.disable_prefetch_restore(self)
         reset_signals_in_forks()
+        self._gates = (*GATES, *features.load("gates"))
         self._required_header = get_required_header(context.settings)
         #: Unix time in seconds.
         self._last_offer_at = 0.0
@@ -250,8 +251,7 @@ class TaskRunner(Consumer):
         delivery, fields = get_task_delivery(message), get_task_fields(message)
         if self._required_header:
             self._check_producer(message.headers, fields)
-        gates = UNIQUE_JOB_GATES if delivery.unique_claim else GATES
-        outcome = admit(delivery, Call(task.name, fields, get_limits, task), gates)
+        outcome = admit(delivery, Call(task.name, fields, get_limits, task), self._gates)
         # Celery's strategy discards an expired or revoked job itself, and records why.
         if outcome and not isinstance(outcome, Discarded):
             delivery.settle(outcome)
@@ -412,23 +412,11 @@ class TaskRunner(Consumer):
         if soft_timeout or timeout:
             limits = TimeLimits(soft_timeout or limits.soft, timeout or limits.hard)
         delivery.time_limits = limits
-        if delivery.superseded_by is None:
+        if delivery.run_instead:
+            delivery.run_instead(request)
+        else:
             trace = partial(target, name, task_id, fields, body, content_type, encoding)
             delivery.run(trace, self.flush_events)
-        else:
-            discard_superseded(request, delivery.superseded_by)
-
-
-def discard_superseded(request: Request, later_id: str) -> None:
-    """Discard a debounced job that would undo the work of a later one."""
-    logger.info(
-        "Task %s[%s] is discarded, because a later call has started", request.type, request.id
-    )
-    if later_id == str(request.id):  # The result is the later job's.
-        state.task_ready(request)
-        request.acknowledge()
-    else:
-        upstream.discard(request, "superseded")
 
 
 def get_required_header(settings: Settings) -> str | None:

@@ -7,19 +7,21 @@ import os
 from collections import defaultdict
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import cache
-from itertools import chain
+from typing import Any
 
 from celery.canvas import Signature
 from celery.result import AsyncResult
 
-from celery_strategies.broker.publish import Batch, UniqueCall, push_messages
-from celery_strategies.publishing.unique import copy_result, current_batch, resolve_job_id
+from celery_strategies.broker.publish import Batch, push_messages
 from celery_strategies.upstream import capture_messages
 
 #: As many as Celery's default ``broker_pool_limit`` lets publish at once.
 PUBLISHER_THREADS = 10
+
+#: While a batch is being collected, its messages. A scripted message adds itself.
+current_batch: ContextVar[Batch | None] = ContextVar("current_batch", default=None)
 
 
 async def publish(*signatures: Signature) -> list[AsyncResult]:
@@ -69,13 +71,9 @@ def publish_batch(signatures: Sequence[Signature]) -> list[AsyncResult]:
                 results = [signature.apply_async(producer=producer) for signature in signatures]
         finally:
             current_batch.reset(previous)
-        replies = push_messages(channel, messages)
         ids = {
-            call.id: resolve_job_id(
-                app.tasks[call.task], channel, call, replies[call.token, call.queue]
-            )
-            for call in chain.from_iterable(messages.values())
-            if isinstance(call, UniqueCall)
+            call.id: call.resolve_job_id(app, channel, reply)
+            for call, reply in push_messages(channel, messages)
         }
     return [
         result
@@ -83,3 +81,10 @@ def publish_batch(signatures: Sequence[Signature]) -> list[AsyncResult]:
         else copy_result(result, ids[result.id])
         for result in results
     ]
+
+
+def copy_result(result: AsyncResult[Any], task_id: str) -> AsyncResult[Any]:
+    """Return a result of the same kind for another job."""
+    copy = type(result)(task_id, backend=result.backend, app=result.app)
+    copy.ignored = result.ignored
+    return copy

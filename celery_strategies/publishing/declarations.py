@@ -89,7 +89,7 @@ def _compute_signature(task: Task) -> inspect.Signature:
     return inspect.signature(partial(function, None) if django_task.takes_context else function)
 
 
-def validate_wrappers(tasks: Collection[Task], attributes: Collection[str]) -> None:
+def validate_wrappers(tasks: Collection[Task], attribute: str) -> None:
     """Raise ImproperlyConfigured if a decorator without ``functools.wraps`` hides a declaration from its task.
 
     The declaration is not simply used, because such a decorator may change the arguments that a ``key`` expects.
@@ -98,8 +98,7 @@ def validate_wrappers(tasks: Collection[Task], attributes: Collection[str]) -> N
     own = {id(inspect.unwrap(_get_holder(task))) for task in tasks}
     for task in tasks:
         for function in _iter_wrapped(_get_holder(task), set()):
-            is_hidden = any(_is_hidden(function, task, name) for name in attributes)
-            if is_hidden and id(inspect.unwrap(function)) not in own:
+            if _is_hidden(function, task, attribute) and id(inspect.unwrap(function)) not in own:
                 raise ImproperlyConfigured(
                     f"a wrapper hides the @limit, @unique or @debounce of {function.__qualname__} from task "
                     f"{task.name}. Move that decorator above the wrapper, or use functools.wraps in the wrapper"

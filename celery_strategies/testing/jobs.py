@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any
@@ -14,10 +15,10 @@ from celery_strategies.broker.models import Reservation, decode_envelope
 from celery_strategies.consumer.outcomes import Aborted, Outcome
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.errors import StrategiesError
-from celery_strategies.execution.checkpointer import JobCheckpointer
-from celery_strategies.execution.delivery import INTERRUPTED, TaskDelivery, Trace, TraceResult
+from celery_strategies.execution.delivery import TaskDelivery, Trace, TraceResult
 from celery_strategies.execution.failures import is_expected, unwrap_exception
 from celery_strategies.ipc.table import Phase
+from celery_strategies.resumable.job import JobCheckpointer
 from celery_strategies.settings import Settings
 
 
@@ -91,8 +92,9 @@ class HeldDelivery(TaskDelivery):
     database transaction would not apply.
     """
 
-    def __init__(self, slot: Slot, reservation: Reservation) -> None:
+    def __init__(self, slot: Slot, reservation: Reservation, interrupts: bool) -> None:
         super().__init__(slot, reservation)
+        self._interrupts = interrupts
         self._trace: Trace | None = None
         #: The exception with which the attempt has ended.
         self.error: BaseException | None = None
@@ -103,6 +105,12 @@ class HeldDelivery(TaskDelivery):
     def is_held(self) -> bool:
         """Whether the job has started, and waits for :meth:`release`."""
         return self._trace is not None
+
+    def run(self, trace: Trace, flush_events: Callable[[], None]) -> None:
+        """Start the job, which yields at every checkpoint if the test has asked for interruptions."""
+        if self._interrupts:
+            self.hooks = YieldingCheckpointer(self)
+        super().run(trace, flush_events)
 
     def complete(self, trace: Trace) -> None:
         """Return to the fetch loop without running the task."""
@@ -143,7 +151,8 @@ class HeldDelivery(TaskDelivery):
         except BaseException as escaped:
             self.error, self.has_failed = escaped, True
             raise
-        if result[0] and result is not INTERRUPTED:
+        has_stopped = isinstance(self.hooks, JobCheckpointer) and self.hooks.has_stopped(result)
+        if result[0] and not has_stopped:
             self.error = error = self.raised or unwrap_exception(result[1])
             is_signal = isinstance(error, Retry | Ignore) or self.has_retried
             self.has_failed = not is_signal and not is_expected(self.request.task, error)

@@ -28,7 +28,7 @@ from celery_strategies.settings import read_settings
 from celery_strategies.testing import isolation
 from celery_strategies.testing.clock import Clock
 from celery_strategies.testing.in_process import InProcessWorker
-from celery_strategies.testing.jobs import Attempt, HeldDelivery, YieldingCheckpointer, read_job
+from celery_strategies.testing.jobs import Attempt, HeldDelivery, read_job
 from celery_strategies.testing.redirect import redirect_app
 from celery_strategies.testing.server import TemporaryRedis
 
@@ -184,9 +184,7 @@ class Worker:
         """The worker itself. It is created late, so that a test can change settings first."""
 
         def create_delivery(slot: Slot, reservation: Reservation) -> HeldDelivery:
-            self._fetched = HeldDelivery(slot, reservation)
-            if self._interrupts:
-                self._fetched.checkpointer_class = YieldingCheckpointer
+            self._fetched = HeldDelivery(slot, reservation, self._interrupts)
             return self._fetched
 
         with isolation.skip_system_checks(), isolation.restore_tasks(self._app):

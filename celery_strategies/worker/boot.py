@@ -15,7 +15,7 @@ from celery.utils.nodenames import node_format
 from celery.worker import WorkController
 from celery.worker.consumer import Consumer
 
-from celery_strategies import checks
+from celery_strategies import checks, features
 from celery_strategies.broker.connect import split_failover_list, validate_broker
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.probe import probe_server
@@ -24,12 +24,6 @@ from celery_strategies.cluster.stores import open_partitions
 from celery_strategies.consumer.queues import validate_queue_names, validate_strategy
 from celery_strategies.errors import invalid_setting
 from celery_strategies.execution.backoff import get_max_backoff
-from celery_strategies.execution.checkpointer import (
-    get_checkpoint_timeout,
-    get_time_slice,
-    is_resumable,
-)
-from celery_strategies.publishing import unique
 from celery_strategies.publishing.declarations import validate_wrappers
 from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE, validate_limits
 from celery_strategies.settings import POOLS, Settings
@@ -125,11 +119,10 @@ def validate_tasks(app: Celery, settings: Settings) -> None:
     """Raise ImproperlyConfigured for an option or a decorator of a task that is invalid or would have no effect."""
     for task in app.tasks.values():
         get_max_backoff(task)
-        get_time_slice(task, settings)
-        get_checkpoint_timeout(task)
-        is_resumable(task)
         validate_limits(task, settings)
-    validate_wrappers(app.tasks.values(), (LIMITS_ATTRIBUTE, unique.UNIQUE_ATTRIBUTE))
+    validate_wrappers(app.tasks.values(), LIMITS_ATTRIBUTE)
+    for validate in features.load("validate_tasks"):
+        validate(app, settings)
 
 
 def _validate_redis(app: Celery, settings: Settings) -> None:

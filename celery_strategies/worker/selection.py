@@ -13,9 +13,9 @@ from celery.concurrency.base import BasePool
 from celery.utils.log import get_logger
 from celery.worker import WorkController
 
+from celery_strategies import features
 from celery_strategies.cluster.placement import validate_stock_worker
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
-from celery_strategies.publishing import unique
 from celery_strategies.settings import POOLS, Settings, load_settings
 from celery_strategies.upstream import consume_priorities
 from celery_strategies.worker.recorder import Recorder
@@ -60,7 +60,7 @@ def configure_worker(worker: WorkController) -> None:
 
 
 def _configure_stock_worker(worker: WorkController, settings: Settings) -> None:
-    """Let a stock worker consume all priority levels, free unique keys, and be recorded."""
+    """Let a stock worker consume all priority levels, and be recorded. The features add their own parts."""
     validate_stock_worker(settings)
     if (path := worker.options.get("strategies_health_socket")) is not None:
         raise invalid_setting("--health-socket", path, "needs `celery worker -P strategies`")
@@ -68,8 +68,8 @@ def _configure_stock_worker(worker: WorkController, settings: Settings) -> None:
         worker.app.steps["consumer"].add(PriorityLevelsStep)
     if settings.fair_share:
         signals.task_received.connect(Recorder(worker.app, settings).watch, weak=False)
-    if unique.has_unique_tasks():
-        signals.task_received.connect(unique.release_on_stock_worker)
+    for prepare in features.load("prepare_stock_worker"):
+        prepare()
 
 
 def _count_levels(app: Celery, settings: Settings) -> int:

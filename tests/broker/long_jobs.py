@@ -8,15 +8,9 @@ from functools import partial
 from random import Random
 
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, DUE_AT_PROPERTY
-from celery_strategies.broker.models import (
-    Checkpoint,
-    Competition,
-    Envelope,
-    LimitId,
-    QueueOptions,
-    Verdict,
-    encode_properties,
-)
+from celery_strategies.broker.models import Envelope, LimitId, QueueOptions, encode_properties
+from celery_strategies.resumable.models import Checkpoint, Competition, Verdict
+from celery_strategies.resumable.store import save_checkpoint, yield_job
 from tests.broker.model import Job, State, scale_rule
 from tests.broker.preemption_model import PreemptionModel
 from tests.broker.simulated_store import SimulatedStore
@@ -109,13 +103,19 @@ class LongJobSimulation(Simulation):
         """Let a call arrive. Only the newest call of a job that is still in its slot saves anything."""
         job, reservation = delivery.job, delivery.reservation
         envelope, checkpoint = json.loads(reservation.message or b""), Checkpoint(str(number))
-        properties = encode_properties(envelope, checkpoint)
+        properties = encode_properties(envelope, **checkpoint.as_properties())
         envelope["properties"][CHECKPOINT_PROPERTY] = checkpoint._asdict()
         message = json.dumps(envelope).encode()
         is_restricted = self.model.is_restricted(job)
         has_advanced = number % 3 == 0
-        verdict, queue = self.store.checkpoint(
-            reservation.tag, number, job.id, properties, competition, has_advanced=has_advanced
+        verdict, queue = save_checkpoint(
+            self.store,
+            reservation.tag,
+            number,
+            job.id,
+            properties,
+            competition,
+            has_advanced=has_advanced,
         )
         self.log("checkpoint", job, number, reservation.tag, bool(competition), verdict, queue)
         held = [each for worker in self.workers for each in worker.deliveries.values()]
@@ -188,7 +188,9 @@ class LongJobSimulation(Simulation):
         due_at = {DUE_AT_PROPERTY: number}
         envelope = json.loads(delivery.reservation.message or b"")
         return partial(
-            self.store.yield_job, properties=encode_properties(envelope, latest, **due_at)
+            yield_job,
+            self.store,
+            properties=encode_properties(envelope, **latest.as_properties(), **due_at),
         )
 
     def _requeue_yielded(self, job: Job, *, is_ordered: bool) -> None:

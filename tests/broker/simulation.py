@@ -32,13 +32,14 @@ from celery_strategies.broker.models import (
     RecordState,
     RequeueReason,
     Reservation,
-    UniqueClaim,
     WorkerInfo,
     encode_properties,
 )
-from celery_strategies.broker.publish import UniqueCall
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
+from celery_strategies.unique.models import UniqueClaim
+from celery_strategies.unique.publisher import UniqueCall
+from celery_strategies.unique.store import start_unique
 from tests.broker.fleet import build_message
 from tests.broker.model import Job, Model, State, scale_rule
 from tests.broker.plans import Plans
@@ -465,7 +466,7 @@ class Simulation:
         is_early = is_debounced and job.debounced_until > model.now
         is_outdated = is_debounced and message["headers"]["call"] != job.last_call
         self.store.loses_next_reply = self.random.random() < 0.1
-        may_start = self.send(partial(self.store.start_unique, delivery.reservation.tag))
+        may_start = self.send(partial(start_unique, self.store, delivery.reservation.tag))
         assert may_start != (is_early or is_outdated), f"wrong start of {job}"
         if not is_early:
             model.free_key(job)
@@ -482,7 +483,7 @@ class Simulation:
         """Suspend the first limit of a running job."""
         delivery = worker.deliveries[slot]
         limit = LimitId.for_task(delivery.job.limits[0].name)
-        properties = encode_properties(json.loads(delivery.reservation.message or b""), None)
+        properties = encode_properties(json.loads(delivery.reservation.message or b""))
         call = partial(
             self.store.back_off, properties=properties, delay=delay_ms / 1000, target=[limit]
         )

@@ -7,7 +7,6 @@ import re
 import pytest
 
 from celery_strategies.broker import scripts
-from celery_strategies.broker.keys import TEMPLATES
 from celery_strategies.broker.models import DeliveryTag, LimitId, QueueOptions, SubqueueId
 from celery_strategies.broker.scripts import (
     PRODUCER_SCRIPTS,
@@ -44,7 +43,7 @@ def find_state(source: str) -> list[str]:
 
 
 def test_modules_keep_nothing_between_calls():
-    paths = set(scripts.LUA_DIRECTORY.glob("*/_*.lua"))
+    paths = [path for name, path in scripts.PATHS.items() if name[0] == "_"]
     assert len(paths) > 30
     found = {path.stem: find_state(path.read_text()) for path in paths if path.stem != "_prelude"}
     assert {name: lines for name, lines in found.items() if lines} == {}
@@ -86,14 +85,20 @@ def test_a_script_with_a_key_that_lacks_an_argument_cannot_be_loaded(monkeypatch
         load_script("wrong")
 
 
-def test_only_broker_and_cluster_send_redis_commands():
+def test_only_the_broker_and_the_features_send_redis_commands():
     command = re.compile(
         r"connection\.(execute|pipeline|send_nowait)\(|run_script\(|(?<!admin)\.client\b"
     )
     sources = (ROOT / "celery_strategies").rglob("*.py")
     senders = (path for path in sources if command.search(path.read_text()))
     packages = {path.relative_to(ROOT).parts[1] for path in senders}
-    assert packages == {"broker", "cluster", "testing"}, "testing manages its own temporary server"
+    assert packages == {
+        "broker",
+        "cluster",
+        "resumable",
+        "testing",
+        "unique",
+    }  # testing has a server.
 
 
 @pytest.mark.parametrize(
@@ -108,7 +113,10 @@ def test_the_engine_does_not_know_partitions(package):
 
 def test_the_architecture_page_describes_every_key():
     page = (ROOT / "docs" / "architecture.md").read_text()
-    names = [re.match(r"(?:\{<queue>\}:)?(\w+)", template)[1] for template in TEMPLATES.values()]
+    names = [
+        re.match(r"(?:\{<queue>\}:)?(\w+)", template)[1]
+        for template in scripts.get_templates().values()
+    ]
     assert len(names) > 15
     assert [name for name in names if not re.search(rf"\| `(\{{q\}}:)?{name}[:`]", page)] == []
 

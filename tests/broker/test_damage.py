@@ -9,8 +9,9 @@ import pytest
 
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.broker.connection import ResponseError
-from celery_strategies.broker.keys import PARAMETER, TEMPLATES
+from celery_strategies.broker.keys import PARAMETER
 from celery_strategies.broker.models import QueueSpec, RequeueReason, TaskLimit, WorkerInfo
+from celery_strategies.broker.scripts import get_templates
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, Fleet
@@ -85,9 +86,9 @@ def move_jobs_around(fleet: Fleet) -> Iterator[None]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", TEMPLATES)
+@pytest.mark.parametrize("name", get_templates())
 def test_no_key_of_the_wrong_type_loses_or_repeats_a_job(fleet: Fleet, clock, name):
-    suffix = PARAMETER.sub(lambda match: PARAMETERS.get(match[1], "a"), TEMPLATES[name])
+    suffix = PARAMETER.sub(lambda match: PARAMETERS.get(match[1], "a"), get_templates()[name])
     key, client = fleet.store.keys.root + suffix, fleet.client
     for damaged_stage in range(4):
         clock.flush_redis()

@@ -6,8 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import INDEFINITELY, Competition, QueueOptions, WorkerInfo
+from celery_strategies.broker.models import INDEFINITELY, QueueOptions, WorkerInfo
 from celery_strategies.broker.models.ids import Target
+from celery_strategies.resumable.models import Competition
+from celery_strategies.resumable.store import save_checkpoint
 from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, Slot
 from tests.support.clock import Clock
@@ -31,7 +33,7 @@ def find_yield(slot: Slot) -> str | None:
     """Return the queue for which a slot's job must yield."""
     assert slot.held
     competition = Competition(1, slot.queues, slot.strategy)
-    return slot.store.checkpoint(slot.held.tag, 1, "id", None, competition)[1]
+    return save_checkpoint(slot.store, slot.held.tag, 1, "id", None, competition)[1]
 
 
 @with_and_without_tenants
@@ -90,7 +92,7 @@ def test_the_slot_goes_to_the_queue_for_which_its_job_has_yielded(fleet):
     [slot] = start_worker(fleet, 1)
     for queue in QUEUES.split():
         fleet.publish("a*1", queue)
-    fetched = fleet.store.fetch("worker", 0, slot.queues, "least_busy", yielded_for="exports")
+    fetched = fleet.store.fetch("worker", 0, slot.queues, "least_busy", preferred_queue="exports")
     assert fetched.queue == "exports"
 
 

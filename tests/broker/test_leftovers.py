@@ -16,6 +16,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
+from celery_strategies.unique.store import start_unique
 from tests.broker.fleet import KEYS, Fleet, Slot
 
 LOCK = TaskLimit("sync[acme]", LimitRule(1))
@@ -106,7 +107,7 @@ def debounce(fleet: Fleet, name: str, retried: str | None = None) -> None:
 def start(slot: Slot) -> str | None:
     """Fetch and start a debounced job. Return the id of the job that supersedes it, if any."""
     slot.fetch()
-    reply = slot.store.start_unique(slot.held.tag)
+    reply = start_unique(slot.store, slot.held.tag)
     assert reply
     return None if reply is True else reply
 

@@ -28,7 +28,6 @@ from celery_strategies.broker.models import (
     RecordState,
     RequeueReason,
     TaskLimit,
-    UniqueClaim,
 )
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import editing, queries
@@ -41,6 +40,7 @@ from celery_strategies.broker.store import reservations as reservation_operation
 from celery_strategies.broker.usage.storage import fold_reports
 from celery_strategies.settings import ALL_TENANTS, LimitRule
 from celery_strategies.strategies import STRATEGIES
+from celery_strategies.unique.models import UniqueClaim
 from tests.broker.fleet import FAIR, Fleet
 from tests.broker.long_jobs import LongJobSimulation
 from tests.broker.model import Job, State

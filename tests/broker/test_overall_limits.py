@@ -12,10 +12,11 @@ from celery_strategies.broker.models import (
     LimitId,
     QueueOptions,
     TaskLimit,
-    Verdict,
     WorkerInfo,
 )
 from celery_strategies.broker.models.ids import Target
+from celery_strategies.resumable.models import Verdict
+from celery_strategies.resumable.store import save_checkpoint, yield_job
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
 
@@ -118,9 +119,11 @@ def test_resumable_jobs_yield_until_an_operators_rule_holds(fleet, queue, change
     yields = 0
     for name, slot in fleet.slots.items():
         tag, message = slot.held.tag, slot.held.message
-        assert fleet.store.checkpoint(tag, 1, name, message, None, False)[0] is Verdict.CONTINUE
-        if fleet.store.checkpoint(tag, 2, name, message, None, True)[0] is Verdict.YIELD:
-            yields += fleet.store.yield_job(tag, message)
+        assert (
+            save_checkpoint(fleet.store, tag, 1, name, message, None, False)[0] is Verdict.CONTINUE
+        )
+        if save_checkpoint(fleet.store, tag, 2, name, message, None, True)[0] is Verdict.YIELD:
+            yields += yield_job(fleet.store, tag, message)
     assert yields == expected
 
 
@@ -132,4 +135,4 @@ def test_the_job_of_a_paused_tenant_finishes_if_it_would_keep_a_shared_limit(fle
     slot = fleet.slot()
     slot.start(TaskLimit(name, LimitRule(2)))
     fleet.store.pause(Target(tenant="a").pause_id, INDEFINITELY)
-    assert fleet.store.checkpoint(slot.held.tag, 1, "a1", slot.held.message)[0] is expected
+    assert save_checkpoint(fleet.store, slot.held.tag, 1, "a1", slot.held.message)[0] is expected

@@ -29,9 +29,12 @@ from celery_strategies import (
     last_checkpoint,
     limit,
 )
-from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, Checkpoint, DeliveryTag
+from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, DeliveryTag
 from celery_strategies.broker.store import Store
 from celery_strategies.execution.current import get_current_delivery
+from celery_strategies.resumable import job as resumable_job
+from celery_strategies.resumable.models import Checkpoint
+from celery_strategies.resumable.store import save_checkpoint
 from tests.checker.configuration import (
     BACKOFF_DELAY,
     JOBS,
@@ -99,7 +102,7 @@ def record_verdicts(send: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-Store.checkpoint = record_verdicts(Store.checkpoint)  # type: ignore[method-assign]
+vars(resumable_job)["save_checkpoint"] = record_verdicts(save_checkpoint)
 
 
 @contextmanager

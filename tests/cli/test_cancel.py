@@ -12,16 +12,11 @@ from celery import chord, signals
 from celery_strategies import Client, JobSelector, debounce, setup, unique
 from celery_strategies.admin.jobs import cancel, operation
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
-from celery_strategies.broker.models import (
-    Checkpoint,
-    Placement,
-    QueueOptions,
-    QueueSpec,
-    RaisedError,
-)
+from celery_strategies.broker.models import Placement, QueueOptions, QueueSpec, RaisedError
 from celery_strategies.broker.operations.audit import iter_audit_log
 from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH, get_time
 from celery_strategies.cluster.control import REVOKE_RETENTION
+from celery_strategies.resumable.models import Checkpoint
 from tests.support import signing
 from tests.support.client import cancel_job
 

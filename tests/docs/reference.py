@@ -105,12 +105,17 @@ def describe_value(name: str) -> list[str]:
     return [f"`admin.{name}`", next(render_docstring(inspect.getdoc(value))), attributes]
 
 
+def get_path(name: str) -> str:
+    """Return the import path of a public name. The colon tells the decorator ``unique`` from the package."""
+    return ":".join(f"celery_strategies.{name}".rsplit(".", 1))
+
+
 def render_python() -> Iterator[str]:
     for title, names in PUBLIC_NAMES.items():
         yield f"## {title}"
         for name in names.split():
             yield f"### {name}"
-            [node] = ast.parse(inspect.getsource(resolve_name(f"celery_strategies.{name}"))).body
+            [node] = ast.parse(inspect.getsource(resolve_name(get_path(name)))).body
             if isinstance(node, ast.ClassDef):
                 yield from render_class(node)
             else:

@@ -108,7 +108,7 @@ MUTATIONS = {
         "broker/lua/limits/settle_cost.lua", "job.costs[limit_id] = cost"
     ),
     "paused-tenant-keeps-its-slots": Mutation(
-        "broker/lua/fair_share/checkpoint.lua", "state.is_paused or "
+        "resumable/lua/checkpoint.lua", "state.is_paused or "
     ),
     "overall-limit-ignores-queue-options": Mutation(
         "broker/lua/limits/_limits.lua",
@@ -152,11 +152,9 @@ MUTATIONS = {
         "broker/lua/admin/rollback.lua", "call('HSET', keys.state(queue), 'rolled_back', 1)"
     ),
     "failed-job-keeps-unique-key": Mutation(
-        "broker/lua/failed/_failed_jobs.lua", "unique.finish(reservation, true)"
+        "broker/lua/failed/_failed_jobs.lua", "hooks.notify('on_ended', reservation, true)"
     ),
-    "old-job-frees-newer-key": Mutation(
-        "broker/lua/unique/_unique.lua", "'token') == token", "'token')"
-    ),
+    "old-job-frees-newer-key": Mutation("unique/lua/_unique.lua", "'token') == token", "'token')"),
     "burst-builds-up-in-backoff": Mutation(
         "broker/lua/limits/_limits.lua",
         "backoff_until + interval_ms * (burst - 1)",
@@ -205,10 +203,10 @@ MUTATIONS = {
         lambda config: "cut:short" in config.faults and "late" in config.acks and config.lease == 5,
     ),
     "late-checkpoint-overwrites-newer": Mutation(
-        "broker/lua/fair_share/checkpoint.lua", " and number > (reservation.checkpoint or 0)"
+        "resumable/lua/checkpoint.lua", " and number > (reservation.checkpoint or 0)"
     ),
     "yield-lets-group-go-on": Mutation(
-        "broker/lua/fair_share/yield.lua", "reservation.ordered and", "false and"
+        "resumable/lua/yield.lua", "reservation.ordered and", "false and"
     ),
     "yield-frees-lock": Mutation(
         "broker/lua/limits/_permits.lua", "running.add(limit_id, tenant, owner)"
@@ -223,10 +221,10 @@ MUTATIONS = {
         "broker/lua/core/unregister.lua", "call('SADD', keys.requeued(worker_id), reservation.tag)"
     ),
     "yield-beside-free-slot": Mutation(
-        "broker/lua/fair_share/_preemption.lua", "not workers.has_free_slot(queue)", "true"
+        "resumable/lua/_preemption.lua", "not workers.has_free_slot(queue)", "true"
     ),
     "yield-to-heavier-tenant": Mutation(
-        "broker/lua/fair_share/_preemption.lua",
+        "resumable/lua/_preemption.lua",
         "turn and holds_as_much(turn, reservation, selection, is_optional)",
         "false",
     ),
@@ -234,10 +232,10 @@ MUTATIONS = {
         "broker/lua/core/fetch.lua", "count_as_running(reservation, encoded_options[position])"
     ),
     "two-jobs-yield-for-one": Mutation(
-        "broker/lua/fair_share/_preemption.lua", "not is_claimed(queue, tag)", "true"
+        "resumable/lua/_preemption.lua", "not is_claimed(queue, tag)", "true"
     ),
     "no-yield-to-higher-priority": Mutation(
-        "broker/lua/fair_share/_preemption.lua",
+        "resumable/lua/_preemption.lua",
         "difference < 0 or difference == 0",
         "difference == 0",
     ),
@@ -245,13 +243,13 @@ MUTATIONS = {
         "broker/lua/limits/acquire_limits.lua", "resumes and 0 or limit.cost", "limit.cost"
     ),
     "slot-yields-without-state": Mutation(
-        "execution/checkpointer.py",
-        "latest = self.get_latest()._replace(run_time=run_time)",
-        "latest = (self._initial if run_time else self.get_latest())._replace(run_time=run_time)",
+        "resumable/job.py",
+        "latest = self._get_latest()._replace(run_time=run_time)",
+        "latest = (self._initial if run_time else self._get_latest())._replace(run_time=run_time)",
         lambda config: config.sharing == "jobs" and "deploy" in config.faults,
     ),
     "slot-ignores-cancel": Mutation(
-        "execution/checkpointer.py",
+        "resumable/job.py",
         "self._verdict in INTERRUPTIONS",
         "False",
         lambda config: config.revoke and not config.time_limits,

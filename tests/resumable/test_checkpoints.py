@@ -37,8 +37,8 @@ from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ConnectionLost, RedisConnection
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
 from celery_strategies.broker.models import JobStage
-from celery_strategies.broker.store import Store
-from celery_strategies.execution import checkpointer, upstream
+from celery_strategies.execution import upstream
+from celery_strategies.resumable import job as job_module
 from celery_strategies.settings import load_settings
 from celery_strategies.worker.boot import validate_tasks
 from celery_strategies.worker.pools.process_slot import ProcessConsumer
@@ -588,13 +588,13 @@ def test_a_job_moves_to_another_worker_in_a_warm_shutdown(make_worker, define, s
 
 def test_a_job_does_not_fail_if_its_process_dies_as_it_yields(make_worker, define, monkeypatch):
     long, worker = define(), make_worker()
-    yield_job, table, seen = Store.yield_job, worker.context.table, []
+    yield_job, table, seen = job_module.yield_job, worker.context.table, []
 
     def observe(store, tag, *args):
         seen.append(table.get_stage(tag))  # From this, the main process decides on a failure.
         return yield_job(store, tag, *args)
 
-    monkeypatch.setattr(Store, "yield_job", observe)
+    monkeypatch.setattr(job_module, "yield_job", observe)
     long.apply_async(["a"], priority=3)
     worker.step()
     long.delay("urgent")
@@ -604,14 +604,14 @@ def test_a_job_does_not_fail_if_its_process_dies_as_it_yields(make_worker, defin
 def test_a_yield_in_a_shutdown_outlasts_a_lost_connection(clock, make_worker, define, monkeypatch):
     """A job that was only requeued would not count as one that has yielded, and would expire halfway."""
     long, worker = define(), make_worker()
-    yield_job, errors = Store.yield_job, [ConnectionLost("reset")]
+    yield_job, errors = job_module.yield_job, [ConnectionLost("reset")]
 
     def fail_once(*args):
         if errors:
             raise errors.pop()
         return yield_job(*args)
 
-    monkeypatch.setattr(Store, "yield_job", fail_once)
+    monkeypatch.setattr(job_module, "yield_job", fail_once)
     monkeypatch.setattr("celery_strategies.consumer.slot.FINAL_ACK_TIMEOUT", 3600)
     result = long.apply_async(["a"], expires=1000)
     worker.step()
@@ -630,9 +630,9 @@ def test_a_late_call_to_redis_does_not_undo_a_yield(make_worker, define):
     delivery = worker.slots[0].delivery
     long.delay("urgent")
     assert tick(worker) == [0]
-    delivery.checkpointer._call_redis(True)  # It has waited for a thread of the event loop.
+    delivery.hooks._call_redis(True)  # It has waited for a thread of the event loop.
     with pytest.raises(JobYielded):
-        delivery.checkpointer.save(2, None)
+        delivery.hooks.save(2, None)
 
 
 def test_a_stock_worker_resumes_a_job_that_has_yielded(app, redis, make_worker):
@@ -690,7 +690,7 @@ def test_a_job_resumes_after_its_worker_was_lost_and_the_old_run_saves_nothing(
 def test_a_job_that_runs_again_has_its_last_state_even_if_that_was_not_saved_at_once(
     app, clock, make_worker, monkeypatch, how
 ):
-    monkeypatch.setattr(checkpointer, "CALL_INTERVAL", 3600)
+    monkeypatch.setattr(job_module, "CALL_INTERVAL", 3600)
     seen = []
 
     @app.task(name="flaky", shared=False, resumable=True, bind=True, acks_late=True)
@@ -798,7 +798,7 @@ def test_a_job_runs_on_while_redis_is_unreachable(make_worker, define, steps, mo
     def fail(*_):
         raise ConnectionLost("refused")
 
-    monkeypatch.setattr(Store, "checkpoint", fail)
+    monkeypatch.setattr(job_module, "save_checkpoint", fail)
     worker.stop()
     assert steps == ["a0", "a1", "a2", "a stops"]
 
@@ -944,9 +944,11 @@ def test_the_message_of_a_job_with_checkpoints_is_freed_without_garbage_collecti
 
 
 def test_a_tight_loop_calls_redis_only_a_few_times(app, make_worker, monkeypatch):
-    monkeypatch.setattr(checkpointer, "CALL_INTERVAL", 0.1)
-    calls, original = [], Store.checkpoint
-    monkeypatch.setattr(Store, "checkpoint", lambda *args: calls.append(1) or original(*args))
+    monkeypatch.setattr(job_module, "CALL_INTERVAL", 0.1)
+    calls, original = [], job_module.save_checkpoint
+    monkeypatch.setattr(
+        job_module, "save_checkpoint", lambda *args: calls.append(1) or original(*args)
+    )
 
     @app.task(name="tight", shared=False, resumable=True)
     def tight():

@@ -17,8 +17,10 @@ from celery_strategies import ImproperlyConfigured, UniqueKeyError, debounce, pu
 from celery_strategies.admin import Client, JobSelector
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
-from celery_strategies.broker.models import FailureCause, RequeueReason, UniqueClaim
-from celery_strategies.broker.publish import release_unique
+from celery_strategies.broker.models import FailureCause, RequeueReason
+from celery_strategies.unique.models import UniqueClaim
+from celery_strategies.unique.stock import release_unique
+from celery_strategies.unique.store import await_result
 from tests.admin import conftest as admin_fixtures
 
 store, fake_worker = admin_fixtures.store, admin_fixtures.fake_worker
@@ -265,7 +267,7 @@ def test_a_running_job_keeps_its_key_through_a_purge_and_a_requeue(app, declare,
 def test_a_stored_result_ends_a_job_that_is_not_acked_yet(app, declare, web1):
     sync = declare(unique(until="end"), ignore_result=False)
     first, reservation = sync.delay(1).id, web1.fetch()
-    web1.store.await_result(reservation.tag)
+    await_result(web1.store, reservation.tag)
     assert sync.delay(1).id == first
     app.backend.mark_as_done(first, None)
     second = sync.delay(1).id
@@ -276,7 +278,7 @@ def test_a_stored_result_ends_a_job_that_is_not_acked_yet(app, declare, web1):
 def test_the_result_of_an_earlier_attempt_does_not_end_a_redelivered_job(app, declare, web1):
     sync = declare(unique(until="end"), ignore_result=False)
     first, reservation = sync.delay(1).id, web1.fetch()
-    web1.store.await_result(reservation.tag)
+    await_result(web1.store, reservation.tag)
     app.backend.mark_as_done(first, None)
     web1.store.requeue(reservation.tag, RequeueReason.CRASHED)
     assert web1.fetch()

@@ -44,6 +44,8 @@ from celery_strategies.broker.operations.workers import Worker, get_worker_name,
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.settings import read_settings
+from celery_strategies.unique.models import UniqueClaim
+from celery_strategies.unique.store import get_key
 from celery_strategies.utils import batched
 
 #: Subqueues whose lengths one pipeline reads.
@@ -419,12 +421,11 @@ class StoreSearch:
 
     def _add_unique_key(self, job: Job) -> Job:
         """Return a job with the state of its key, if it holds one."""
-        claim = job.stored.get_claim()
-        if (
-            claim
-            and job.state not in FINISHED_STATES
-            and (key := queries.get_unique(self.store, claim))
-        ):
+        record = job.stored.record
+        claim = UniqueClaim.from_envelope(
+            record.fields if record else parse_envelope(job.stored.raw)
+        )
+        if claim and job.state not in FINISHED_STATES and (key := get_key(self.store, claim)):
             return replace(
                 job, unique=claim.mode, merged_calls=key.calls, eta=key.due_at or job.eta
             )

@@ -2,12 +2,6 @@
 
 from __future__ import annotations
 
-from celery_strategies.broker.models.checkpoints import (
-    Checkpoint,
-    Competition,
-    Verdict,
-    encode_properties,
-)
 from celery_strategies.broker.models.failures import (
     Disposal,
     Failure,
@@ -28,9 +22,8 @@ from celery_strategies.broker.models.ids import (
 from celery_strategies.broker.models.messages import (
     BACKOFF_SINCE_PROPERTY,
     Envelope,
-    UniqueClaim,
-    UniqueMode,
     decode_envelope,
+    encode_properties,
     with_sequence_header,
 )
 from celery_strategies.broker.models.queues import (

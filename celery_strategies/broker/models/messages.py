@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Mapping
-from typing import Any, Literal, NamedTuple, TypeAlias, cast
+from typing import Any, TypeAlias
 
 from kombu.utils import json as kombu_json
 
-from celery_strategies.broker.constants import SEQUENCE_HEADER, UNIQUE_FIELD
+from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, DUE_AT_PROPERTY, SEQUENCE_HEADER
 
 #: A decoded Kombu message: ``body``, ``headers``, ``properties``, ``content-type``, ``content-encoding``.
 Envelope: TypeAlias = dict[str, Any]
@@ -33,34 +32,15 @@ def decode_envelope(raw: bytes) -> Any:
     return json.loads(text)
 
 
-#: Until when a job holds its key. A debounced job holds it until it starts, and later calls replace its message.
-UniqueMode: TypeAlias = Literal["start", "end", "debounce"]
-
-
-class UniqueClaim(NamedTuple):
-    """The claim of a message to a unique key. See ``lua/unique/_unique.lua``."""
-
-    #: A hexadecimal digest.
-    key: str
-    #: Tells this message from all others with the same key, and from its own retries.
-    token: str
-    mode: UniqueMode
-
-    def encode(self) -> str:
-        """Return the claim as it is in the envelope."""
-        return " ".join(self)
-
-    @classmethod
-    def from_envelope(cls, envelope: Envelope) -> UniqueClaim | None:
-        """Return the claim of a message, if it has a valid one."""
-        if (text := envelope.get(UNIQUE_FIELD)) is None:
-            return None
-        match = isinstance(text, str) and re.fullmatch(r"(\w+) (\w+) (start|end|debounce)", text)
-        return cls(match[1], match[2], cast("UniqueMode", match[3])) if match else None
-
-
 #: The message property with the Unix time at which a job first raised ``Backoff``, since it last made progress.
 BACKOFF_SINCE_PROPERTY = "backoff_since"
+
+
+def encode_properties(envelope: Envelope, **changes: object) -> str:
+    """Return the ``properties`` for a job's record: those that its envelope has, with *changes*."""
+    names = (CHECKPOINT_PROPERTY, DUE_AT_PROPERTY, BACKOFF_SINCE_PROPERTY)
+    current = {name: value for name, value in envelope["properties"].items() if name in names}
+    return json.dumps(current | changes, default=str)
 
 
 def with_sequence_header(

@@ -11,13 +11,7 @@ from typing import NamedTuple
 
 from celery_strategies.broker.batching import execute_batched
 from celery_strategies.broker.constants import DERIVED_ID_PREFIX, ID_SEPARATOR
-from celery_strategies.broker.models import (
-    Envelope,
-    JobRecord,
-    RecordState,
-    UniqueClaim,
-    decode_envelope,
-)
+from celery_strategies.broker.models import Envelope, JobRecord, RecordState, decode_envelope
 from celery_strategies.broker.models.records import parse_member
 from celery_strategies.broker.operations.queries import JobList, get_tenant_range
 from celery_strategies.broker.store import Store
@@ -52,12 +46,6 @@ class StoredJob(NamedTuple):
         """A digest of the message as it was published, which has a unique delivery tag."""
         message = self.record.message if self.record else self.raw
         return hashlib.sha1(message, usedforsecurity=False).hexdigest()
-
-    def get_claim(self) -> UniqueClaim | None:
-        """Return the job's claim to a unique key, if it has one."""
-        return UniqueClaim.from_envelope(
-            self.record.fields if self.record else parse_envelope(self.raw)
-        )
 
     def get_id(self, task_id: str | None) -> str:
         """Return the job's id, given that in its message, as ``read_id`` in ``lua/core/_messages.lua`` does."""

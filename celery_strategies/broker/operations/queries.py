@@ -23,7 +23,6 @@ from celery_strategies.broker.models import (
     RecordState,
     Retention,
     SubqueueId,
-    UniqueClaim,
 )
 from celery_strategies.broker.models.records import format_time_bound, parse_member
 from celery_strategies.broker.operations.limits import get_limits
@@ -136,7 +135,6 @@ class StoredQueue(NamedTuple):
     #: How many of the failed jobs the retention may drop, and how many it has dropped.
     evictable: int
     evicted: int
-    unique_keys: int
     #: The fingerprint of the job that workers have last seen to be next, and since when. See ``maintain_queues.lua``.
     next_job: tuple[str, float] | None
     #: The id of the worker that holds the single active consumer lock.
@@ -212,22 +210,6 @@ def is_classifying(store: Store, queues: Sequence[str]) -> bool:
     return any(execute_batched(store, [("EXISTS", store.keys.classifier(each)) for each in queues]))
 
 
-class StoredUniqueKey(NamedTuple):
-    """The state of a unique key. See ``lua/unique/_unique.lua``."""
-
-    calls: int
-    due_at: float | None
-
-
-def get_unique(store: Store, claim: UniqueClaim) -> StoredUniqueKey | None:
-    """Return the state of a message's key, or None if the message does not hold it."""
-    key = store.keys.unique(claim.key)
-    token, calls, due_at = store.connection.execute("HMGET", key, "token", "calls", "due_at")
-    if token != claim.token.encode():
-        return None
-    return StoredUniqueKey(int(calls or 0), int(float(due_at)) / 1000 if due_at else None)
-
-
 def get_revoke_expiries(store: Store, task_ids: Sequence[str]) -> list[float]:
     """Return for each task id until when it is revoked, or 0."""
     encoded = [task_id.encode(errors="replace") for task_id in task_ids]
@@ -258,7 +240,7 @@ def get_bound_queues(store: Store) -> set[str]:
 
 def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -> StoredQueue:
     """Return the state of a queue, apart from its subqueues and limits. *priorities* are those of Kombu's lists."""
-    scheduled, due, first, failed_jobs, succeeded, evictable, unique_keys = execute_batched(
+    scheduled, due, first, failed_jobs, succeeded, evictable = execute_batched(
         store,
         [
             ("ZCARD", store.keys.scheduled(queue)),
@@ -267,7 +249,6 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -
             ("ZCARD", store.keys.failed(queue)),
             ("ZCARD", store.keys.job_set(queue, RecordState.SUCCEEDED)),
             ("ZCARD", store.keys.evictable(queue)),
-            ("ZCARD", store.keys.unique_keys(queue)),
         ],
     )
     fields = ("next_job", "next_job_since", "lock_owner", "lock_renewed_at", "weight_overrides")
@@ -282,7 +263,6 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -
         failed_jobs=failed_jobs,
         succeeded=succeeded,
         evictable=evictable,
-        unique_keys=unique_keys,
         evicted=int(state.get("evicted", 0)),
         next_job=(state["next_job"], int(state["next_job_since"]) / 1000)
         if state.keys() >= {"next_job", "next_job_since"}

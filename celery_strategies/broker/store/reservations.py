@@ -11,7 +11,6 @@ from typing import Any
 
 from celery_strategies.broker.models import (
     Admission,
-    Competition,
     DeliveryTag,
     Disposal,
     Envelope,
@@ -27,7 +26,6 @@ from celery_strategies.broker.models import (
     StoredReservation,
     SubqueueId,
     TaskLimit,
-    Verdict,
     serialize_rule,
 )
 from celery_strategies.broker.store.base import BaseStore, encode_queues
@@ -57,7 +55,7 @@ class ReservationOperations(BaseStore):
         call_number: int = 0,
         stats_entry: bytes = b"",
         woken_for: str = "",
-        yielded_for: str | None = None,
+        preferred_queue: str | None = None,
         on_timer: Callable[[float], None] | None = None,
     ) -> Reservation | None:
         """Ack a slot's previous message and reserve its next one.
@@ -72,7 +70,7 @@ class ReservationOperations(BaseStore):
             call_number: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
             stats_entry: How the acked job has ended, from ``encode_stats_entry``.
             woken_for: The queue whose marker has woken the slot. The call passes that marker on.
-            yielded_for: The queue for which the slot's last job has yielded. It is tried first.
+            preferred_queue: Is tried before the order of the strategy.
             on_timer: If the call has set timers of limits, this is called with the seconds until the first is due.
 
         Returns:
@@ -89,7 +87,7 @@ class ReservationOperations(BaseStore):
             stats_entry,
             "1" if priority_across_queues else "0",
             woken_for,
-            yielded_for or "",
+            preferred_queue or "",
             *queue_arguments,
             keys=lists,
         )
@@ -152,20 +150,6 @@ class ReservationOperations(BaseStore):
         for name, cost in costs.items():
             self.run_script("settle_cost", tag.encode(), LimitId.for_task(name).encode(), cost)
 
-    def start_unique(self, tag: DeliveryTag) -> bool | str:
-        """Free the unique key of a job that is about to start.
-
-        Returns:
-            True if the job may start, or False if its reservation has ended instead. For a debounced job, the id of a
-            later job of its key if one has started.
-        """
-        reply = self.run_script("start_unique", tag.encode(), time.time() * 1000)
-        return reply.decode(errors="replace") if isinstance(reply, bytes) else bool(reply)
-
-    def await_result(self, tag: DeliveryTag) -> None:
-        """Let a result that is stored from now on end the unique key of a reserved job, even before the job's ack."""
-        self.run_script("await_result", tag.encode())
-
     def back_off(
         self,
         tag: DeliveryTag,
@@ -183,7 +167,7 @@ class ReservationOperations(BaseStore):
             delay: In seconds, at most a day.
             target: The limits, or the name of a task that has none.
             stats_entry: How the attempt has ended, from ``encode_stats_entry``.
-            starts_over: False if the job may resume or expire, and so cannot stand for a later call of a unique task.
+            starts_over: False if the job may go on from where it was, or expire.
         """
         task, limits = (
             (target, [LimitId.for_task_pause(target)])
@@ -191,46 +175,9 @@ class ReservationOperations(BaseStore):
             else (None, target)
         )
         arguments = (tag.encode(), properties, delay * 1000, stats_entry, int(starts_over), task)
-        return bool(self._put_back("back_off", *arguments, *(limit.encode() for limit in limits)))
+        return bool(self.put_back("back_off", *arguments, *(limit.encode() for limit in limits)))
 
-    def checkpoint(
-        self,
-        tag: DeliveryTag,
-        number: int,
-        task_id: str,
-        properties: str | None = None,
-        competition: Competition | None = None,
-        has_state: bool = True,
-        has_advanced: bool = False,
-    ) -> tuple[Verdict, str | None]:
-        """Save a running job's checkpoint, and ask whether the job may go on.
-
-        Args:
-            tag: The reservation.
-            number: Numbers the job's calls from 1, so that Redis can ignore one that arrives after a newer one.
-            task_id: The id under which the job would be revoked.
-            properties: For the job's record, if they have changed. From ``encode_properties``.
-            competition: Given if the job is ready to yield.
-            has_state: Whether the job could resume from its checkpoint.
-            has_advanced: Whether it has resumed, and got further. Earlier crashes then no longer count.
-
-        Returns:
-            The verdict, and for ``YIELD`` the queue of the job that waits.
-        """
-        arguments: list[Any] = [tag.encode(), number, task_id.encode(errors="replace"), properties]
-        arguments += (int(has_state), int(has_advanced))
-        if competition:
-            time_slice, queues, strategy, across_queues = competition
-            arguments += (time_slice * 1000, strategy, int(across_queues))
-            arguments += encode_queues(self.keys.names, tuple(queues))[1]
-        verdict, *queue = self.run_script("checkpoint", *arguments)
-        return Verdict(verdict.decode()), queue[0].decode() if queue else None
-
-    def yield_job(self, tag: DeliveryTag, properties: str, stats_entry: bytes = b"") -> bool:
-        """End the reservation of a job that has stopped at a checkpoint, and make it the first of its tenant."""
-        return bool(self._put_back("yield", tag.encode(), properties, stats_entry))
-
-    def _put_back(self, script: str, *arguments: Any) -> Any:
+    def put_back(self, script: str, *arguments: Any) -> Any:
         """Run a script that may return a job to Kombu's list, and return its reply."""
         reply = self.run_script(script, *arguments)
         self.return_jobs()
@@ -281,7 +228,7 @@ class ReservationOperations(BaseStore):
             reason: Decides whether the message goes to the front or the back.
             max_deliveries: The number of crashes after which the job fails instead; 0 for unlimited.
         """
-        reply = self._put_back("requeue", tag.encode(), reason.value, max_deliveries)
+        reply = self.put_back("requeue", tag.encode(), reason.value, max_deliveries)
         _log_failed_job(reply)
         return bool(reply)
 

@@ -12,6 +12,7 @@ import os
 import signal
 import threading
 import time
+from collections import ChainMap
 from contextlib import suppress
 from io import FileIO
 
@@ -25,9 +26,9 @@ from celery.worker import state as worker_state
 from celery.worker.request import Request
 from kombu.asynchronous import Hub
 
+from celery_strategies import features
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import (
-    Checkpoint,
     DeliveryTag,
     FailureCause,
     decode_envelope,
@@ -41,7 +42,7 @@ from celery_strategies.execution.failures import (
     record_events,
     should_keep_failed,
 )
-from celery_strategies.execution.overrides import lost_job_checkpoint
+from celery_strategies.execution.overrides import lost_job_properties
 from celery_strategies.execution.requests import DetachedJob
 from celery_strategies.ipc.table import Phase
 from celery_strategies.system import create_anonymous_file
@@ -259,11 +260,11 @@ class ProcessPool(SlotPool[Child]):
         else:
             status = human_status(child.process.exitcode)
             error = WorkerLostError(f"Worker exited prematurely: {status} Job: {request.id}.")
-            token = lost_job_checkpoint.set(self._read_checkpoint(child, request))
+            token = lost_job_properties.set(self._read_properties(child, request))
             try:
                 request.on_failure(info := capture_exception(error))
             finally:
-                lost_job_checkpoint.reset(token)
+                lost_job_properties.reset(token)
         runtime = time.time() - child.state.started_at
         if "task-retried" in events:
             child.state.stats_entry = encode_stats_entry("retried", request.type, runtime)
@@ -272,16 +273,17 @@ class ProcessPool(SlotPool[Child]):
             # The traceback would show only the main process.
             job.failure = describe_failure(info)._replace(traceback="")
 
-    def _read_checkpoint(self, child: Child, request: Request) -> Checkpoint | None:
+    def _read_properties(self, child: Child, request: Request) -> dict[str, object]:
         """Return what the job of a dead child has saved, if Celery may retry the job and Redis can be reached."""
         if not getattr(request.task, "retry_on_worker_lost", False):
-            return None
+            return {}
         tag = DeliveryTag(self.context.worker_id, child.index, child.job_id)
         try:
             envelope, _ = self.context.store.get_reserved_message(tag)
         except REDIS_ERRORS:
             envelope = None
-        return Checkpoint.from_envelope(envelope or {"properties": request.message.properties})
+        envelope = envelope or {"properties": request.message.properties}
+        return dict(ChainMap(*(read(envelope) for read in features.load("lost_job_properties"))))
 
     def reap(self, index: int) -> None:
         """Settle an exited child's message and join the process. Delay the next fork if it crashed at startup."""

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from celery_strategies.broker.probe import UnsupportedServer
-from celery_strategies.broker.scripts import LUA_DIRECTORY, read_source
+from celery_strategies.broker.scripts import PATHS, read_source
 from tests.support.redis_server import IS_KVROCKS
 from tests.support.waiting import wait_until
 
@@ -113,7 +113,7 @@ def test_the_error_of_dragonfly_gets_its_flag_as_a_hint():
 
 
 def test_the_probe_tries_every_command_of_a_workers_scripts():
-    paths = [path for path in LUA_DIRECTORY.glob("*/*.lua") if path.parent.name != "admin"]
+    paths = [path for path in PATHS.values() if path.parent.name != "admin"]
     sources = "".join(path.read_text() for path in paths)
     used = set(re.findall(r"(?:call|call_list)\(\s*'([A-Z]+)'", sources))
     assert len(used) > 40

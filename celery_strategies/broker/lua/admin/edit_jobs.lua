@@ -84,7 +84,7 @@ for i = 2, #ARGV, ARGUMENTS_PER_JOB do
     jobs.delete(job.ref)
     if replacement == '' then
       unique.release(job.unique)
-      unique.on_deleted(job.unique)
+      unique.on_deleted(job)
     else
       replace(job, has_stopped, replacement, destination, new_priority)
     end

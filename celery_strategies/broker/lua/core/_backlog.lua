@@ -1,5 +1,6 @@
 -- Delete the jobs of a queue that are not running.
 local commands = require('commands')
+local hooks = require('hooks')
 local jobs = require('jobs')
 local keys = require('keys')
 local scheduled = require('scheduled')
@@ -9,9 +10,7 @@ local backlog = {}
 
 -- Delete a job that has left its place.
 local function delete(job)
-  if job.unique then
-    require('unique').on_deleted(job.unique)
-  end
+  hooks.notify('on_deleted', job)
   jobs.delete(job.ref)
 end
 

@@ -5,6 +5,7 @@
 -- run, and is left to a slot.
 local budget = require('budget')
 local commands = require('commands')
+local hooks = require('hooks')
 local ids = require('ids')
 local jobs = require('jobs')
 local keys = require('keys')
@@ -41,7 +42,7 @@ local function get_eta(envelope, now_ms)
   if not eta_ms or eta_ms <= now_ms or expires ~= cjson.null and (parse_time(expires) or 0) <= now_ms then
     return nil
   end
-  local is_special = type(headers[constants.SEQUENCE_HEADER]) == 'string' or envelope[constants.UNIQUE_FIELD]
+  local is_special = type(headers[constants.SEQUENCE_HEADER]) == 'string' or hooks.has_claim(envelope)
   if is_special or type(headers.id) ~= 'string' or commands.call('ZSCORE', keys.revoked, headers.id) then
     return nil
   end

@@ -23,6 +23,7 @@
 -- retry. So if the id is taken, the reference is '<id>\0<stamp>', and the sorted set `repeats` lists it.
 local clock = require('clock')
 local commands = require('commands')
+local hooks = require('hooks')
 local ids = require('ids')
 local keys = require('keys')
 local messages = require('messages')
@@ -58,9 +59,7 @@ function jobs.create(queue, priority, message, envelope, task_id)
   local crashes = tonumber(envelope.properties[constants.CRASHES_PROPERTY]) or 0
   job.crashes = crashes > 0 and crashes < math.huge and crashes or nil
   job.revoked = is_revoked(task_id, envelope) or nil
-  if envelope[constants.UNIQUE_FIELD] then
-    require('unique').on_recorded(job, envelope[constants.UNIQUE_FIELD])
-  end
+  hooks.on_recorded(job, envelope)
   return job
 end
 

@@ -7,7 +7,7 @@
 --   admitted       the reply of acquire_limits.lua, once the job has acquired its task limits
 --   limit_expiry   for limits with a duration: the time (ms) at which the job stops counting
 --   costs          for limits with a cost: the units that the start has used up
---   unique         the job's claim to a unique key
+--   unique         a feature's claim on the job; see _hooks.lua
 --   share_by_time  true if the tenant is charged for the job's run time
 --   is_timed, is_borrowed   see _least_busy.lua
 --   fencing_token  set if the queue has a single active consumer
@@ -24,6 +24,7 @@
 -- Until the job is acked early, the worker's hash also has a field that is named by the delivery tag.
 local clock = require('clock')
 local commands = require('commands')
+local hooks = require('hooks')
 local jobs = require('jobs')
 local keys = require('keys')
 
@@ -97,12 +98,10 @@ function reservations.get_job(reservation)
   end
 end
 
--- Delete a reserved job that has ended for good, and free its unique key. If its `stats_entry` says that it has
--- succeeded, keep it if the field `keep_succeeded` of its worker is above 0. The caller may pass that field.
+-- Delete a reserved job that has ended for good. If its `stats_entry` says that it has succeeded, keep it
+-- if the field `keep_succeeded` of its worker is above 0. The caller may pass that field.
 function reservations.end_job(reservation, stats_entry, keep_succeeded)
-  if reservation.unique then
-    require('unique').finish(reservation)
-  end
+  hooks.notify('on_ended', reservation)
   local worker_id = not keep_succeeded and reservations.parse_tag(reservation.tag)
   keep_succeeded = keep_succeeded or call('HGET', keys.worker(worker_id), 'keep_succeeded') or '0'
   local is_kept = keep_succeeded ~= '0' and stats_entry:find('^%d+ succeeded:')

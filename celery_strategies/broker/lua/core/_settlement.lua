@@ -2,6 +2,7 @@
 -- then calls release().
 local call = require('commands').call
 local fair_share = require('fair_share')
+local hooks = require('hooks')
 local ids = require('ids')
 local jobs = require('jobs')
 local keys = require('keys')
@@ -49,9 +50,7 @@ end
 -- job is charged for its run time if the queue shares by time.
 function settlement.release(reservation, started)
   local worker_id, slot = reservations.parse_tag(reservation.tag)
-  if reservation.unique then
-    require('unique').on_settled(reservation)
-  end
+  hooks.notify('on_released', reservation)
   call('HDEL', keys.worker(worker_id), slot, reservation.tag)
   release_holds(reservation, started)
   if reservation.detached and reservation.ordered then
@@ -60,11 +59,10 @@ function settlement.release(reservation, started)
   end
 end
 
--- Release everything that a started job holds, including its unique key, but keep the reservation and the record. The
--- job then holds up no other, and its slot can still record the outcome. Only a sequence that stops at a failure waits
--- for that outcome.
+-- Release everything that a started job holds, but keep the reservation and the record. The job then holds up no
+-- other, and its slot can still record the outcome. Only a sequence that stops at a failure waits for that outcome.
 function settlement.detach(reservation)
-  require('unique').finish(reservation, true)
+  hooks.notify('on_ended', reservation, true)
   release_holds(reservation, true)
   local is_awaited = subqueues.stops_at_failure(reservation) or nil
   if is_awaited then

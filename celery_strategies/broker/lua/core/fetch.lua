@@ -2,7 +2,7 @@
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key `nothing`
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the stats entry of the acked
 --   job (optional; see _stats.lua), 1 if priorities count across queues, the queue for whose marker the slot was woken
---   (optional), the queue for which the slot's last job has yielded (optional), then for each queue in rank order:
+--   (optional), a queue to try first (optional), then for each queue in rank order:
 --   name, priorities (digits, such as '0369')
 -- Returns: {job, milliseconds until the first timer that the call has set}. The job is {delivery tag, queue, message,
 --   fencing token, subqueue, sequence id, paused tasks, reference, the record if it has changes to the message}, or nil
@@ -15,6 +15,7 @@
 -- functions, loading them takes as long as a whole fetch from a plain queue.
 local clock = require('clock')
 local commands = require('commands')
+local hooks = require('hooks')
 local jobs = require('jobs')
 local keys = require('keys')
 local reservations = require('reservations')
@@ -22,7 +23,7 @@ local reservations = require('reservations')
 local call = commands.call
 
 local worker_id, slot, acked_tag, strategy, call_number, stats_entry, across_queues, woken_for = unpack(ARGV, 2, 9)
-local yielded_for, FIRST_QUEUE_ARGUMENT = ARGV[10], 11
+local preferred_queue, FIRST_QUEUE_ARGUMENT = ARGV[10], 11
 -- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
 local GROUP_SIZE = 16
 
@@ -237,9 +238,8 @@ local function reserve_next()
   local pop = across_queues == '1' and pop_by_priority or pop_by_queue
   local turns = takes_turns and require('turns').get_order(last_turn, #queue_names)
   local order = order_queues(#queue_names, tonumber(last_turn) or 0, get_length, turns, count_busy)
-  for position, queue in ipairs(yielded_for ~= '' and queue_names or {}) do
-    -- If another queue took the slot, one job after the other would yield for the same waiting job.
-    order = queue == yielded_for and { position, unpack(order) } or order
+  for position, queue in ipairs(preferred_queue ~= '' and queue_names or {}) do
+    order = queue == preferred_queue and { position, unpack(order) } or order
   end
   local position, reservation, job, message = pop(order)
   if not position then
@@ -253,13 +253,11 @@ local function reserve_next()
   end
   reservation.job, job.state, job.tag = job.ref, models.RecordState.RUNNING, reservation.tag
   local record = jobs.save(job)
-  if job.unique then
-    require('unique').on_reserved(reservation, job)
-  end
+  hooks.notify('on_reserved', job, reservation)
   if strategy == 'least_busy' then
     count_as_running(reservation, encoded_options[position])
     if #queue_names > 1 then
-      require('least_busy').record_start(reservation, is_discounted[position] or job.queue == yielded_for)
+      require('least_busy').record_start(reservation, is_discounted[position] or job.queue == preferred_queue)
     end
   end
   local turn = turns and require('turns').encode(turns, position) or ('%d'):format(position)

@@ -9,18 +9,18 @@ local clock = require('clock')
 local commands = require('commands')
 local fair_share = require('fair_share')
 local finished = require('finished')
+local hooks = require('hooks')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
 local retention = require('retention')
-local unique = require('unique')
 
 local call = commands.call
 
 -- How many queues of any worker a call checks for old finished jobs, since a queue may have no worker left.
 local SAMPLED_QUEUES = 5
--- How many ended pauses, and expired unique keys of each queue, a call removes.
+-- How many ended pauses a call removes.
 local MAX_EXPIRED = 100
 
 -- Return the next message of the tenant whose turn it is in a priority, or nil.
@@ -96,7 +96,7 @@ for i = 2, #ARGV, 2 do
   if options and not next(options) then
     queues.drop_options_if_unused(queue) -- A fetch does so too, but may skip an empty queue.
   end
-  unique.release_queued(queue, MAX_EXPIRED, clock.now_ms)
+  hooks.maintain(queue)
   table.insert(stalled_ms, observe_next_job(queue, ARGV[i + 1]))
 end
 for _, kind in ipairs({ 'succeeded', 'evictable' }) do

@@ -7,6 +7,7 @@ local budget = require('budget')
 local call = require('commands').call
 local clock = require('clock')
 local finished = require('finished')
+local hooks = require('hooks')
 local ids = require('ids')
 local jobs = require('jobs')
 local keys = require('keys')
@@ -14,7 +15,6 @@ local messages = require('messages')
 local reservations = require('reservations')
 local stats = require('stats')
 local subqueues = require_lazily('subqueues')
-local unique = require('unique')
 local workers = require('workers')
 
 local failed_jobs = {}
@@ -28,7 +28,7 @@ end
 -- Reduce a record to what identifies its job. Even the text of an exception may quote the arguments.
 local function redact(job)
   local failure = job.failure
-  unique.on_deleted(job.unique)
+  hooks.notify('on_deleted', job)
   finished.strip(job, messages.decode(jobs.get_message(job)), { 'task' })
   failure.reason, failure.traceback = 'kept without its arguments, because of keep_failed=False', nil
   failure.redacted = true
@@ -67,7 +67,7 @@ function failed_jobs.abandon_reports(queue, batch_size)
   return #refs > 0
 end
 
--- Keep a reserved job as failed, free its unique key, and count the failure, by default without a run time. Unless the
+-- Keep a reserved job as failed, and count the failure, by default without a run time. Unless the
 -- cause is 'reported', the job waits for a slot to take Celery's failure path: see claim_failure.lua. The caller must
 -- still release the reservation.
 function failed_jobs.add(reservation, job, failure, stats_entry)
@@ -80,7 +80,7 @@ function failed_jobs.add(reservation, job, failure, stats_entry)
     local task = failure.started and messages.read_task(messages.decode(message)) or ''
     stats.record(queue, '0 failed::' .. task, job.subqueue) -- The run time is unknown.
   end
-  unique.finish(reservation, true)
+  hooks.notify('on_ended', reservation, true)
   failure.stops = subqueues.stops_at_failure(reservation) or nil
   job.failure, job.worker, job.revoked = failure, workers.get_info(worker_id).name or worker_id, nil
   job.size = #message + #(job.properties or '') + #failure.reason + #(failure.traceback or '')

@@ -1,6 +1,7 @@
 -- Keep the records of failed and succeeded jobs, and drop those that exceed the retention. See _retention.lua.
 local clock = require('clock')
 local commands = require('commands')
+local hooks = require('hooks')
 local ids = require('ids')
 local jobs = require('jobs')
 local keys = require('keys')
@@ -44,9 +45,7 @@ end
 function finished.delete(job)
   finished.unlist(job)
   jobs.delete(job.ref)
-  if job.unique then
-    require('unique').on_deleted(job.unique)
-  end
+  hooks.notify('on_deleted', job)
 end
 
 -- Delete a job that exceeds the retention. A failed one counts as dropped, and workers log a protected one.

@@ -6,6 +6,7 @@
 local budget = require('budget')
 local commands = require('commands')
 local fair_share = require('fair_share')
+local hooks = require('hooks')
 local ids = require('ids')
 local jobs = require('jobs')
 local keys = require('keys')
@@ -179,9 +180,8 @@ function subqueues.push_to_kombu(job, message, front)
   budget.spend(message)
   if not commands.call_list(front and 'RPUSH' or 'LPUSH', list, message) then
     return subqueues.push(job, ids.NO_TENANT, { front = front })
-  elseif job.unique then
-    require('unique').on_listed(job, list)
   end
+  hooks.notify('on_listed', job, list)
   jobs.delete(job.ref)
 end
 
@@ -189,9 +189,7 @@ end
 -- then waits in the list `outbox`, and so do those after it, until the caller runs return_jobs.lua. If the caller dies
 -- first, any sidecar does that.
 function subqueues.return_to_kombu(job, front)
-  if job.unique then
-    require('unique').merge_pending(job)
-  end
+  hooks.notify('on_returning', job)
   this_call.uses_outbox = this_call.uses_outbox or jobs.has_changes(job)
   if not this_call.uses_outbox then
     return subqueues.push_to_kombu(job, jobs.get_message(job), front)

@@ -1,11 +1,12 @@
 -- Suspend limits for some time, and make a running job the first that waits for them. Without limits, suspend its task.
--- ARGV: prefix, delivery tag, the record's new `properties`, delay (ms), stats entry (see _stats.lua), 1 if the job can
---   stand for a later call of a unique task, task name (optional), limit id, ...
+-- ARGV: prefix, delivery tag, the record's new `properties`, delay (ms), stats entry (see _stats.lua), 1 if the job
+--   will start over, task name (optional), limit id, ...
 --   With a task name, the one limit is that of the task's pause: see pause.lua.
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local call = require('commands').call
 local clock = require('clock')
+local hooks = require('hooks')
 local keys = require('keys')
 local limit_rules = require('limit_rules')
 local reservations = require('reservations')
@@ -30,7 +31,7 @@ if job then
 end
 if job and not (settlement.hand_over(job) or settlement.suspend(reservation, job)) then
   if ARGV[6] == '1' then
-    require('unique').retake(job)
+    hooks.notify('on_restarting', job)
   end
   settlement.throttle_first(reservation, job, ARGV[FIRST_LIMIT_ARGUMENT])
 end

@@ -3,11 +3,11 @@
 -- ARGV: prefix, delivery tag, the record's new `properties`, stats entry (see _stats.lua)
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
+local hooks = require('hooks')
 local ids = require('ids')
 local reservations = require('reservations')
 local settlement = require('settlement')
 local stats = require('stats')
-local unique = require('unique')
 
 local reservation = reservations.find(ARGV[2])
 if not reservation then
@@ -24,7 +24,7 @@ if job then
     local subqueue = limit_id and ids.throttled_subqueue(tenant, limit_id) or reservation.subqueue and tenant
     settlement.requeue_front(setmetatable({ subqueue = subqueue }, { __index = reservation }), job, true)
   end
-  unique.on_yielded(reservation)
+  hooks.notify('on_yielded', reservation)
 end
 stats.record(reservation.queue, ARGV[4])
 settlement.release(reservation, true)

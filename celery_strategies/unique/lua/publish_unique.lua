@@ -1,5 +1,5 @@
 -- Publish a unique or debounced job, unless another job holds its key. See _unique.lua.
--- ARGV: prefix, call (JSON; see UniqueCall in publish.py), message
+-- ARGV: prefix, call (JSON; see UniqueCall in publisher.py), message
 -- Returns: {the id of the job that stands for this call, that job's token if it runs and awaits its result, else ''}
 -- Errors: LAYOUT if the data layout has an unknown version
 -- Safe to repeat: a call whose message still holds the key adds nothing. As with any publish, a call that is repeated

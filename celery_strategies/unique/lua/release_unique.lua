@@ -5,4 +5,4 @@
 local unique = require('unique')
 
 unique.release(ARGV[2])
-unique.on_deleted(ARGV[2]) -- No slot will report the end of this job.
+unique.on_deleted({ unique = ARGV[2] }) -- No slot will report the end of this job.

@@ -1,4 +1,4 @@
-"""Declare unique and debounced tasks, and publish their calls. ``broker/lua/unique/_unique.lua`` keeps the keys."""
+"""Publish the calls of unique and debounced tasks. ``lua/publish_unique.lua`` decides which become jobs."""
 
 from __future__ import annotations
 
@@ -9,169 +9,81 @@ import math
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from contextvars import ContextVar
-from datetime import timedelta
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary
 
 from celery import Celery, Task, states
 from celery.backends.rpc import RPCBackend
-from celery.result import AsyncResult
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils.json import dumps
 
-from celery_strategies import patches, upstream
+from celery_strategies import upstream
 from celery_strategies.broker.constants import (
-    AWAITED_HEADER,
     DUE_AT_PROPERTY,
     SENT_AT_PROPERTY,
     UNIQUE_FIELD,
     UNRESOLVED_HEADER,
 )
-from celery_strategies.broker.models import UniqueClaim, UniqueMode
-from celery_strategies.broker.publish import (
-    Batch,
-    PublishResult,
-    UniqueCall,
-    push_unique,
-    release_unique,
-)
-from celery_strategies.errors import (
-    ImproperlyConfigured,
-    UniqueKeyError,
-    invalid_setting,
-    truncate_line,
-)
-from celery_strategies.publishing.declarations import (
-    Target,
-    build_decorator,
-    get_declaration,
-    get_signature,
-)
+from celery_strategies.broker.publish import choose_prefix, run_script
+from celery_strategies.errors import UniqueKeyError, truncate_line
+from celery_strategies.publishing.batch import copy_result, current_batch
+from celery_strategies.publishing.declarations import get_declaration, get_signature
 from celery_strategies.settings import read_settings
+from celery_strategies.unique.declarations import UNIQUE_ATTRIBUTE, UniqueDeclaration
+from celery_strategies.unique.models import AWAITED_HEADER, UniqueClaim, UniqueMode
 from celery_strategies.upstream import stores_results
-from celery_strategies.utils import is_number
 
-if TYPE_CHECKING:
-    from celery.worker.request import Request
-
-#: The attribute of a task function or class that holds its declaration.
-UNIQUE_ATTRIBUTE = "strategies_unique"
-#: In seconds.
-MAX_WAIT = 365 * 86_400
-
-#: While a batch is being collected, its messages. A unique call then joins it.
-current_batch: ContextVar[Batch | None] = ContextVar("current_batch", default=None)
 _tenant_headers: WeakKeyDictionary[Celery, tuple[str, str] | None] = WeakKeyDictionary()
 
 
-class UniqueDeclaration(NamedTuple):
-    """The validated arguments of ``@unique`` or ``@debounce``. Times are in milliseconds."""
+class UniqueCall(NamedTuple):
+    """A call of a unique or debounced task, for ``publish_unique.lua``. Times are in milliseconds."""
 
+    #: The serialized envelope.
+    message: str
+    key: str
+    token: str
     mode: UniqueMode
-    key: Callable[..., object] | None
-    wait_ms: float = 0
+    #: Only a ``call`` can be dropped. A ``step`` of a canvas takes a free key, and a ``retry`` keeps its job's.
+    kind: Literal["call", "step", "retry"]
+    id: str
+    task: str
+    queue: str
+    priority: int
+    #: The producer's Unix time.
+    now_ms: float
+    #: Until the job's ETA, or the wait of a debounced job.
+    delay_ms: float = 0
+    expires_at: float | None = None
     max_wait_ms: float | None = None
+    #: The token of a job whose result is stored, and which therefore no longer holds the key, although it is not acked.
+    finished_token: str | None = None
 
+    @property
+    def script(self) -> str:
+        return "publish_unique"
 
-def unique(
-    *, until: Literal["start", "end"] = "start", key: Callable[..., object] | None = None
-) -> Callable[[Target], Target]:
-    """Drop a call of a task while an equal job exists. The caller then gets that job's result.
+    def get_arguments(self) -> tuple[str, str]:
+        """Return the arguments of the script."""
+        fields = {name: value for name, value in self._asdict().items() if value is not None}
+        return json.dumps({**fields, "message": None, "priority": str(self.priority)}), self.message
 
-    Jobs are equal if they have the same task, tenant and arguments, whether those are passed by position or by name.
-    A retry, and a step of a chain, group or chord, is never dropped. Nor is a call with ``link`` or ``link_error``.
+    def push(self, channel: Any) -> list[bytes]:
+        """Run the script in one round trip, and return its reply."""
+        prefix = choose_prefix(channel, self.queue, self.key)
+        return run_script(channel, prefix, self.script, *self.get_arguments())
 
-    Args:
-        until: For how long a job suppresses its duplicates: until it starts, or until it ends, including its retries.
-        key: A callable that receives the call's arguments, and returns the JSON-serializable value to compare in
-            their place. Returning None exempts the call.
+    def resolve_job_id(self, app: Celery, channel: Any, reply: list[bytes]) -> str:
+        """Return the id of the new or the existing job, after publishing the call again if the existing job has ended.
 
-    Returns:
-        A decorator for a task function, a task class or a task.
-
-    Raises:
-        ImproperlyConfigured: An argument is invalid.
-
-    Example:
-        ```python
-        @app.task
-        @unique(until="end")
-        def rebuild_index(account): ...
-        ```
-    """
-    if until not in ("start", "end"):
-        raise invalid_setting("unique: until", until, "must be 'start' or 'end'")
-    return _declare("unique", UniqueDeclaration(until, key))
-
-
-def debounce(
-    wait: float | timedelta,
-    *,
-    max_wait: float | timedelta | None = None,
-    key: Callable[..., object] | None = None,
-) -> Callable[[Target], Target]:
-    """Run a task once its calls have stopped for some time, with the arguments of the last call.
-
-    All of those calls get the same result. A call during a run causes one more run, which starts after that one has
-    ended. The calls that ``unique`` never drops are not delayed either.
-
-    Args:
-        wait: Seconds after the last call until the job is due.
-        max_wait: Seconds after the first call at which the job is due in any case.
-        key: As for ``unique``. Without it, only calls with equal arguments are merged.
-
-    Returns:
-        A decorator for a task function, a task class or a task.
-
-    Raises:
-        ImproperlyConfigured: An argument is invalid.
-
-    Example:
-        ```python
-        @app.task
-        @debounce(5, max_wait=60, key=lambda document, text: document)
-        def save_draft(document, text): ...
-        ```
-    """
-    wait_ms = _parse_wait("debounce: wait", wait)
-    max_wait_ms = None if max_wait is None else _parse_wait("debounce: max_wait", max_wait)
-    if max_wait_ms is not None and max_wait_ms < wait_ms:
-        raise invalid_setting("debounce: max_wait", max_wait, "must not be less than wait")
-    return _declare("debounce", UniqueDeclaration("debounce", key, wait_ms, max_wait_ms))
-
-
-def _parse_wait(setting: str, value: object) -> float:
-    """Convert a duration to milliseconds."""
-    seconds = value.total_seconds() if isinstance(value, timedelta) else value
-    if not is_number(seconds) or not 0 < seconds <= MAX_WAIT:
-        raise invalid_setting(
-            setting, value, "must be a number of seconds above 0, and at most a year"
-        )
-    return 1000 * seconds
-
-
-def _declare(name: str, declaration: UniqueDeclaration) -> Callable[[Target], Target]:
-    """Return a decorator that attaches a declaration, and make all apps look for declarations from now on."""
-    if declaration.key is not None and not callable(declaration.key):
-        requirement = "must be a callable that accepts the task's arguments"
-        raise invalid_setting(f"{name}: key", declaration.key, requirement)
-
-    def attach(function: Any) -> None:
-        if UNIQUE_ATTRIBUTE in vars(function):
-            raise ImproperlyConfigured(
-                f"{function.__qualname__} can have only one @unique or @debounce"
-            )
-        setattr(function, UNIQUE_ATTRIBUTE, declaration)
-
-    patches.apply_once(patches.When.UNIQUE_TASK)
-    return build_decorator(name, attach, key=declaration.key)
-
-
-def has_unique_tasks() -> bool:
-    """Return whether this process has declared a unique or debounced task."""
-    return patches.When.UNIQUE_TASK in patches.applied
+        Celery stores a result just before the ack frees the key. A caller who has seen the result expects a new job.
+        """
+        job_id, running_token = (each.decode() for each in reply)
+        task = app.tasks[self.task] if running_token else None
+        if task and has_readable_results(task) and has_result(task, job_id):
+            return self._replace(finished_token=running_token).push(channel)[0].decode()
+        return job_id
 
 
 def wrap_send_task(send_task: Callable[..., object]) -> Callable[..., object]:
@@ -286,9 +198,7 @@ class _Publisher:
             channel.validate_unique_call(self._task, queue)  # Only a cluster's channel has it.
         if (batch := current_batch.get()) is not None:
             batch[queue, list_name].append(call)
-        elif (
-            job_id := resolve_job_id(self._task, channel, call, push_unique(channel, call))
-        ) != call.id:
+        elif (job_id := call.resolve_job_id(self._app, channel, call.push(channel))) != call.id:
             self._existing_id = job_id
 
     def _identify_tenant(self, headers: Mapping[str, object]) -> list[str | None]:
@@ -344,16 +254,6 @@ class _Publisher:
         )
 
 
-def resolve_job_id(task: Task, channel: Any, call: UniqueCall, published: PublishResult) -> str:
-    """Return the id of the new or the existing job, after publishing the call again if the existing job has ended.
-
-    Celery stores a result just before the ack frees the key. A caller who has seen the result expects a new job.
-    """
-    if published.running_token and has_readable_results(task) and has_result(task, published.id):
-        return push_unique(channel, call._replace(finished_token=published.running_token)).id
-    return published.id
-
-
 def has_readable_results(task: Task) -> bool:
     """Return whether any process can look up the states of a task's jobs."""
     return not task.ignore_result and stores_results(task.backend)
@@ -363,13 +263,6 @@ def has_result(task: Task, task_id: str) -> bool:
     """Return whether the result backend has a final state for a task id."""
     backend: Any = task.backend
     return backend.get_state(task_id) in states.READY_STATES
-
-
-def copy_result(result: AsyncResult[Any], task_id: str) -> AsyncResult[Any]:
-    """Return a result of the same kind for another job."""
-    copy = type(result)(task_id, backend=result.backend, app=result.app)
-    copy.ignored = result.ignored
-    return copy
 
 
 def _name_arguments(
@@ -399,12 +292,3 @@ def _parse_time_ms(value: Any) -> float | None:
     """Convert an ISO 8601 header to a Unix time in milliseconds."""
     moment: Any = maybe_iso8601(value)
     return 1000 * maybe_make_aware(moment).timestamp() if moment else None
-
-
-def release_on_stock_worker(request: Request, **_: object) -> None:
-    """Free the key of a job that a stock worker has received. This is a receiver of ``task_received``."""
-    message: Any = request.message
-    claim = UniqueClaim.from_envelope(upstream.get_envelope(message))
-    # Only Kombu's Redis channel has a pool. A slot frees the key itself.
-    if claim is not None and hasattr(message.channel, "pool"):
-        release_unique(message.channel, claim)

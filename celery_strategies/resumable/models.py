@@ -6,15 +6,14 @@ only when that is published again: as a retry, or back to Kombu's list. So it go
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, DUE_AT_PROPERTY
+from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
 from celery_strategies.broker.models.ids import QueueSpec
-from celery_strategies.broker.models.messages import BACKOFF_SINCE_PROPERTY, Envelope
+from celery_strategies.broker.models.messages import Envelope
 from celery_strategies.utils import is_number
 
 
@@ -38,6 +37,10 @@ class Checkpoint(NamedTuple):
     def has_yielded(self) -> bool:
         """Whether the job has yielded, and has not resumed yet."""
         return self.run_time is not None
+
+    def as_properties(self) -> dict[str, object]:
+        """Return the checkpoint as a property of a message."""
+        return {CHECKPOINT_PROPERTY: self._asdict()}
 
     @classmethod
     def from_envelope(cls, envelope: Envelope) -> Checkpoint | None:
@@ -67,7 +70,7 @@ class Verdict(Enum):
 
 
 class Competition(NamedTuple):
-    """Which waiting jobs compete with a running one for its slot. See ``lua/fair_share/_preemption.lua``."""
+    """Which waiting jobs compete with a running one for its slot. See ``lua/_preemption.lua``."""
 
     #: The job's time slice, in seconds.
     time_slice: float
@@ -76,12 +79,3 @@ class Competition(NamedTuple):
     #: The name of the worker's strategy, and whether priorities count across its queues.
     strategy: str = "priority"
     across_queues: bool = False
-
-
-def encode_properties(envelope: Envelope, checkpoint: Checkpoint | None, **changes: object) -> str:
-    """Return the ``properties`` for a job's record: those that its envelope has, with a checkpoint and *changes*."""
-    names = (CHECKPOINT_PROPERTY, DUE_AT_PROPERTY, BACKOFF_SINCE_PROPERTY)
-    current = {name: value for name, value in envelope["properties"].items() if name in names}
-    if checkpoint:
-        current[CHECKPOINT_PROPERTY] = checkpoint._asdict()
-    return json.dumps(current | changes, default=str)

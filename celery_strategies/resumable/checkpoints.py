@@ -7,13 +7,14 @@ from typing import Any
 
 from kombu.serialization import prepare_accept_content
 
-from celery_strategies.broker.models import Checkpoint
 from celery_strategies.errors import CheckpointError
 from celery_strategies.execution import upstream
-from celery_strategies.execution.checkpointer import Checkpointer
 from celery_strategies.execution.coroutines import direct_call
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery
+from celery_strategies.resumable.checkpointer import Checkpointer
+from celery_strategies.resumable.job import get_job_checkpointer
+from celery_strategies.resumable.models import Checkpoint
 from celery_strategies.upstream import task_stack
 from celery_strategies.utils import is_number
 
@@ -88,7 +89,7 @@ def get_checkpointer() -> Checkpointer:
     delivery, call = get_current_delivery(), direct_call.get()
     if call is None:
         if isinstance(delivery, TaskDelivery) and not upstream.is_nested(delivery.request.task):
-            return delivery.get_checkpointer()
+            return get_job_checkpointer(delivery)
         if task_stack.top is None:
             return Checkpointer()
     task, request = call or (task_stack.top, task_stack.top.request)

@@ -21,9 +21,9 @@ from typing import Any, Generic, TypeVar
 from uuid import UUID
 
 from celery_strategies.errors import CheckpointError
-from celery_strategies.execution.checkpointer import Loop
-from celery_strategies.execution.checkpoints import get_checkpointer
-from celery_strategies.execution.querysets import KeysetPaginator, is_queryset
+from celery_strategies.resumable.checkpointer import Loop
+from celery_strategies.resumable.checkpoints import get_checkpointer
+from celery_strategies.resumable.querysets import KeysetPaginator, is_queryset
 
 T = TypeVar("T")
 

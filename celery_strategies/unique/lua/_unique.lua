@@ -1,6 +1,6 @@
 -- The keys of unique and debounced jobs.
 --
--- The message of such a job has a claim: its key, a token, and its mode (see UniqueClaim in `models`). The key's hash
+-- The message of such a job has a claim: its key, a token, and its mode (see UniqueClaim in models.py). The key's hash
 -- names the one message that holds it, by its token. So only that message's end frees the key. Fields:
 --   token, id, queue   the message, its task id and its queue
 --   ref                the reference to the job, once it has a record
@@ -11,6 +11,7 @@
 --   due_at, deadline   when a debounced job may start, and the latest such time (ms on the producers' clocks)
 --   pending            the message of a debounced job's latest call, if that came after a slot had fetched the job
 -- A queue's `unique_keys` lists its keys by their expiry, or as RESERVED while a slot holds the job.
+-- The functions whose names begin with `on_` are the events of _hooks.lua.
 local call = require('commands').call
 local clock = require('clock')
 local generations = require_lazily('generations')
@@ -23,6 +24,8 @@ local unique = {}
 -- Only a safeguard, against keys that were deleted from outside. Counts from the job's ETA, or its last move.
 local TTL_MS = 7 * clock.DAY_MS
 local RESERVED = 'inf'
+-- How many expired keys of a queue one call removes.
+local MAX_EXPIRED = 100
 
 -- Return the key, the token and the mode of a claim, which may be nil.
 function unique.parse(claim)
@@ -51,9 +54,9 @@ function unique.delete(key)
   call('DEL', keys.unique(key))
 end
 
--- Note that the message of a claim can never start again. The claim may be nil.
-function unique.on_deleted(claim)
-  local key, token, mode = unique.parse(claim)
+-- Note that a job can never start again.
+function unique.on_deleted(job)
+  local key, token, mode = unique.parse(job.unique)
   if mode == 'debounce' then
     generations.remove_job(key, token)
   end
@@ -104,7 +107,7 @@ function unique.on_listed(job, list)
 end
 
 -- Note that a slot reserves a job, and add its claim to the reservation.
-function unique.on_reserved(reservation, job)
+function unique.on_reserved(job, reservation)
   local key, hash = unique.find(job.unique)
   reservation.unique = job.unique
   if key then
@@ -138,6 +141,11 @@ function unique.merge_pending(job)
   return pending and true
 end
 
+-- Let a job that returns to Kombu's list take its key's pending message along.
+function unique.on_returning(job)
+  unique.merge_pending(job)
+end
+
 -- Schedule a job that holds a debounce key for when the key says, and return whether it is such a job.
 function unique.reschedule(job)
   local key, hash = unique.find(job.unique)
@@ -157,8 +165,8 @@ function unique.clear_delay(job)
   end
 end
 
--- Note that a reservation is about to end, and that its job waits again unless unique.finish() has been called.
-function unique.on_settled(reservation)
+-- Note that a reservation is about to end, and that its job waits again unless unique.on_ended() has been called.
+function unique.on_released(reservation)
   local key = unique.find(reservation.unique)
   local job = key and jobs.get(reservation.job)
   if job then
@@ -170,7 +178,7 @@ function unique.on_settled(reservation)
 end
 
 -- Let a job that is unique until its start take its key again, because it will start over.
-function unique.retake(job)
+function unique.on_restarting(job)
   local key, token, mode = unique.parse(job.unique)
   if mode == 'start' and call('EXISTS', keys.unique(key)) == 0 then
     call('HSET', keys.unique(key), 'token', token, 'id', jobs.get_id(job), 'ref', job.ref)
@@ -200,7 +208,7 @@ end
 
 -- Free the key of a reserved job that has ended. If the job was called again since its fetch and has not started, as
 -- when it is kept as failed, that call is scheduled in its place. A job that `is_kept` may be retried later.
-function unique.finish(reservation, is_kept)
+function unique.on_ended(reservation, is_kept)
   local key, hash = unique.find(reservation.unique)
   local pending = key and take_pending(hash)
   if pending then
@@ -210,7 +218,7 @@ function unique.finish(reservation, is_kept)
     unique.delete(key)
   end
   if not is_kept then
-    unique.on_deleted(reservation.unique)
+    unique.on_deleted(reservation)
   end
 end
 
@@ -227,6 +235,11 @@ function unique.release_queued(queue, batch_size, until_ms)
     end
   end
   return #found
+end
+
+-- Free some of a queue's keys that have expired.
+function unique.release_expired(queue)
+  unique.release_queued(queue, MAX_EXPIRED, clock.now_ms)
 end
 
 return unique

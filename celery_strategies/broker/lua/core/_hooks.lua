@@ -1,0 +1,38 @@
+-- Tell the feature that has a claim on a job what happens to that job. The core requires no such feature anywhere else.
+--
+-- An event is a function of the feature's module. Its first argument is the job's record, or its reservation:
+--   on_reserved(job, reservation)    a fetch is about to store the reservation
+--   on_released(reservation)         the reservation ends. The job waits again, unless it has ended.
+--   on_ended(reservation, is_kept)   the job will not wait again. If it `is_kept`, an operator may retry it.
+--   on_yielded(reservation)          the job has stopped halfway, and waits to go on
+--   on_restarting(job)               the job has started, and waits to start over
+--   on_returning(job)                its message is about to be written for Kombu's list
+--   on_listed(job, list)             that message is in the list, and the record is about to be deleted
+--   on_deleted(job)                  the job can never start again
+local hooks = {}
+
+-- Call an event. Most jobs have no claim, and so load no other module.
+function hooks.notify(event, subject, ...)
+  if subject.unique then
+    require('unique')[event](subject, ...)
+  end
+end
+
+-- Return whether a decoded message has a claim.
+function hooks.has_claim(envelope)
+  return envelope[constants.UNIQUE_FIELD] ~= nil
+end
+
+-- Give a new record the claim of its decoded message.
+function hooks.on_recorded(job, envelope)
+  if hooks.has_claim(envelope) then
+    require('unique').on_recorded(job, envelope[constants.UNIQUE_FIELD])
+  end
+end
+
+-- Do the features' periodic work for a queue.
+function hooks.maintain(queue)
+  require('unique').release_expired(queue)
+end
+
+return hooks

@@ -1,0 +1,43 @@
+"""The seam around a run. A feature attaches its hooks to the jobs that use it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeAlias
+
+from celery_strategies.consumer.outcomes import Outcome
+
+#: What Celery's tracer returns: whether the task failed, its result or ``ExceptionInfo``, and the run time.
+TraceResult: TypeAlias = tuple[int, Any, float]
+
+
+class RunHooks:
+    """What a delivery calls around its job's run. These are the hooks of an ordinary job, and do nothing."""
+
+    def on_call(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
+        """Run just before the task's function."""
+
+    def on_return(self, error: BaseException | None) -> None:
+        """Run just after that function, with its exception if it has raised. An exception replaces its result."""
+
+    def on_end(self) -> None:
+        """Run when the tracer has returned, or the pool has given up on it."""
+
+    def report(self, result: TraceResult) -> bool:
+        """Return True after ending the job in the feature's own way. Celery's request then never gets the result."""
+        return False
+
+    def on_settle(self, outcome: Outcome) -> None:
+        """Run before the job's outcome is written."""
+
+    def get_properties(self) -> dict[str, object]:
+        """Return the message properties that the job keeps through a back-off, or a retry with the same arguments."""
+        return {}
+
+    def has_progressed(self) -> bool:
+        """Return whether the job's next run would begin further on than this one has."""
+        return False
+
+    def starts_over(self) -> bool:
+        """Return whether the job's next run would begin at the start."""
+        return True

@@ -1,0 +1,62 @@
+"""The options of a task with checkpoints."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from celery import Celery, Task
+
+from celery_strategies.checks.registry import Finding
+from celery_strategies.errors import invalid_setting
+from celery_strategies.execution.coroutines import has_async_function
+from celery_strategies.settings import Settings, validate_time_slice
+from celery_strategies.utils import is_number
+
+
+def is_resumable(task: Task) -> bool:
+    """Return a task's ``resumable`` option. Raise ImproperlyConfigured for an invalid one."""
+    value = getattr(task, "resumable", False)
+    if not isinstance(value, bool):
+        raise invalid_setting(f"{task.name}: resumable", value, "must be True or False")
+    return value
+
+
+def get_time_slice(task: Task, settings: Settings) -> float:
+    """Return a task's time slice in seconds. Raise ImproperlyConfigured for an invalid one."""
+    value = getattr(task, "time_slice", None)
+    if value is None:
+        return settings.time_slice
+    return validate_time_slice(f"{task.name}: time_slice", value)
+
+
+def get_checkpoint_timeout(task: Task) -> float:
+    """Return a task's ``checkpoint_timeout`` in seconds, or infinity. Raise ImproperlyConfigured for an invalid one."""
+    value = getattr(task, "checkpoint_timeout", None)
+    if value is None:
+        return math.inf
+    if not is_number(value) or not value > 0:
+        rule = "must be a positive number of seconds"
+        raise invalid_setting(f"{task.name}: checkpoint_timeout", value, rule)
+    return value
+
+
+def validate_tasks(app: Celery, settings: Settings) -> None:
+    """Raise ImproperlyConfigured if a task has an invalid one of these options."""
+    for task in app.tasks.values():
+        get_time_slice(task, settings)
+        get_checkpoint_timeout(task)
+        is_resumable(task)
+
+
+def check_options(app: Celery, settings: Settings, _: object) -> Iterator[Finding]:
+    """Warn about options that have no effect. That is not an error, because the jobs may go to other workers."""
+    pool = settings.pool
+    for task in app.tasks.values():
+        if not is_resumable(task) and getattr(task, "time_slice", None) is not None:
+            message = f"the time_slice of task {task.name} has no effect without resumable=True"
+            yield Finding.warning("tasks", message, "set that, or remove time_slice")
+        can_stop = pool in ("prefork", "gevent") or (pool == "asyncio" and has_async_function(task))
+        if get_checkpoint_timeout(task) < math.inf and not can_stop:
+            message = f"the checkpoint_timeout of task {task.name} has no effect: the {pool} pool cannot stop its jobs"
+            yield Finding.warning("tasks", message, "route it to a prefork worker")

@@ -1,0 +1,134 @@
+"""The decorators that make a task unique or debounced."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, Literal, NamedTuple
+
+from celery import Celery
+
+from celery_strategies import patches
+from celery_strategies.errors import ImproperlyConfigured, invalid_setting
+from celery_strategies.publishing.declarations import Target, build_decorator, validate_wrappers
+from celery_strategies.settings import Settings
+from celery_strategies.unique.models import UniqueMode
+from celery_strategies.utils import is_number
+
+#: The attribute of a task function or class that holds its declaration.
+UNIQUE_ATTRIBUTE = "strategies_unique"
+#: In seconds.
+MAX_WAIT = 365 * 86_400
+
+
+class UniqueDeclaration(NamedTuple):
+    """The validated arguments of ``@unique`` or ``@debounce``. Times are in milliseconds."""
+
+    mode: UniqueMode
+    key: Callable[..., object] | None
+    wait_ms: float = 0
+    max_wait_ms: float | None = None
+
+
+def unique(
+    *, until: Literal["start", "end"] = "start", key: Callable[..., object] | None = None
+) -> Callable[[Target], Target]:
+    """Drop a call of a task while an equal job exists. The caller then gets that job's result.
+
+    Jobs are equal if they have the same task, tenant and arguments, whether those are passed by position or by name.
+    A retry, and a step of a chain, group or chord, is never dropped. Nor is a call with ``link`` or ``link_error``.
+
+    Args:
+        until: For how long a job suppresses its duplicates: until it starts, or until it ends, including its retries.
+        key: A callable that receives the call's arguments, and returns the JSON-serializable value to compare in
+            their place. Returning None exempts the call.
+
+    Returns:
+        A decorator for a task function, a task class or a task.
+
+    Raises:
+        ImproperlyConfigured: An argument is invalid.
+
+    Example:
+        ```python
+        @app.task
+        @unique(until="end")
+        def rebuild_index(account): ...
+        ```
+    """
+    if until not in ("start", "end"):
+        raise invalid_setting("unique: until", until, "must be 'start' or 'end'")
+    return _declare("unique", UniqueDeclaration(until, key))
+
+
+def debounce(
+    wait: float | timedelta,
+    *,
+    max_wait: float | timedelta | None = None,
+    key: Callable[..., object] | None = None,
+) -> Callable[[Target], Target]:
+    """Run a task once its calls have stopped for some time, with the arguments of the last call.
+
+    All of those calls get the same result. A call during a run causes one more run, which starts after that one has
+    ended. The calls that ``unique`` never drops are not delayed either.
+
+    Args:
+        wait: Seconds after the last call until the job is due.
+        max_wait: Seconds after the first call at which the job is due in any case.
+        key: As for ``unique``. Without it, only calls with equal arguments are merged.
+
+    Returns:
+        A decorator for a task function, a task class or a task.
+
+    Raises:
+        ImproperlyConfigured: An argument is invalid.
+
+    Example:
+        ```python
+        @app.task
+        @debounce(5, max_wait=60, key=lambda document, text: document)
+        def save_draft(document, text): ...
+        ```
+    """
+    wait_ms = _parse_wait("debounce: wait", wait)
+    max_wait_ms = None if max_wait is None else _parse_wait("debounce: max_wait", max_wait)
+    if max_wait_ms is not None and max_wait_ms < wait_ms:
+        raise invalid_setting("debounce: max_wait", max_wait, "must not be less than wait")
+    return _declare("debounce", UniqueDeclaration("debounce", key, wait_ms, max_wait_ms))
+
+
+def _parse_wait(setting: str, value: object) -> float:
+    """Convert a duration to milliseconds."""
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    if not is_number(seconds) or not 0 < seconds <= MAX_WAIT:
+        raise invalid_setting(
+            setting, value, "must be a number of seconds above 0, and at most a year"
+        )
+    return 1000 * seconds
+
+
+def _declare(name: str, declaration: UniqueDeclaration) -> Callable[[Target], Target]:
+    """Return a decorator that attaches a declaration, and make all apps look for declarations from now on."""
+    if declaration.key is not None and not callable(declaration.key):
+        requirement = "must be a callable that accepts the task's arguments"
+        raise invalid_setting(f"{name}: key", declaration.key, requirement)
+
+    def attach(function: Any) -> None:
+        if UNIQUE_ATTRIBUTE in vars(function):
+            raise ImproperlyConfigured(
+                f"{function.__qualname__} can have only one @unique or @debounce"
+            )
+        setattr(function, UNIQUE_ATTRIBUTE, declaration)
+
+    patches.apply_once(patches.When.UNIQUE_TASK)
+    return build_decorator(name, attach, key=declaration.key)
+
+
+def has_unique_tasks() -> bool:
+    """Return whether this process has declared a unique or debounced task."""
+    return patches.When.UNIQUE_TASK in patches.applied
+
+
+def validate_tasks(app: Celery, _: Settings) -> None:
+    """Raise ImproperlyConfigured if a wrapper hides one of the decorators from its task."""
+    validate_wrappers(app.tasks.values(), UNIQUE_ATTRIBUTE)

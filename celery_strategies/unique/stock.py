@@ -1,0 +1,34 @@
+"""Free unique keys on a stock worker, where no script sees that a job starts."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from celery import signals
+
+from celery_strategies import upstream
+from celery_strategies.broker.publish import run_script
+from celery_strategies.unique.declarations import has_unique_tasks
+from celery_strategies.unique.models import UniqueClaim
+
+if TYPE_CHECKING:
+    from celery.worker.request import Request
+
+
+def prepare_stock_worker() -> None:
+    """Free the key of each job that this worker receives, if it has a unique or debounced task."""
+    if has_unique_tasks():
+        signals.task_received.connect(_on_task_received)
+
+
+def _on_task_received(request: Request, **_: object) -> None:
+    message: Any = request.message
+    claim = UniqueClaim.from_envelope(upstream.get_envelope(message))
+    # Only Kombu's Redis channel has a pool. A slot frees the key itself.
+    if claim is not None and hasattr(message.channel, "pool"):
+        release_unique(message.channel, claim)
+
+
+def release_unique(channel: Any, claim: UniqueClaim) -> None:
+    """Free the key of a message that a stock worker has received over this channel."""
+    run_script(channel, channel.global_keyprefix or "", "release_unique", claim.encode())
