@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
-import subprocess
 import sys
 
 import pytest
@@ -18,6 +18,7 @@ from celery_strategies.broker.models import RequeueReason
 from celery_strategies.broker.store import Store
 from celery_strategies.testing.in_process import ContextWithoutSidecar
 from tests.consumer.program import Program
+from tests.support.processes import ProcessTree
 from tests.support.stored import get_failure_reasons, get_unacked
 from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import ROOT, save_coverage
@@ -37,20 +38,19 @@ def publish(redis):
 
 
 @pytest.fixture
-def start_program(redis):
-    """Start a program in a subprocess."""
-    processes = []
+def start_program(redis, tmp_path):
+    """Start a program in a subprocess. Its sidecar is killed too, or it would report into the next test's Redis."""
+    trees = []
 
     def start(url=redis.url, **attributes):
         command = [sys.executable, "-m", "tests.consumer.program", url, json.dumps(attributes)]
-        processes.append(subprocess.Popen(command, cwd=ROOT))
-        return processes[-1]
+        trees.append(ProcessTree(command, tmp_path / "programs.log", os.environ, cwd=ROOT))
+        return trees[-1].process
 
     yield start
-    save_coverage(lambda: [process.pid for process in processes if process.poll() is None])
-    for process in processes:
-        process.kill()
-        process.wait()
+    save_coverage(lambda: [tree.process.pid for tree in trees if tree.process.poll() is None])
+    for tree in trees:
+        tree.close()
 
 
 @pytest.fixture
