@@ -270,6 +270,8 @@ def _open_bare_connection(server: Connection) -> AbstractConnection:
     pool = EventBuffer().open_channel(server).pool
     options = {**get_bare_options(pool), **upstream.RESP2_OPTIONS}
     raw: AbstractConnection = pool.connection_class(**options)
+    # No CLIENT SETINFO. A full server has closed the socket by its second write, and its reason would be lost.
+    vars(raw).update(driver_info=None, lib_name=None, lib_version=None)
     try:
         raw.connect()
         # A server that is full or still loading, or that wants a password, says so only in a reply.
