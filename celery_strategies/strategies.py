@@ -3,16 +3,14 @@
 A fetch takes a job from the first queue in that order which has one that may run. Workers use the twins of these
 functions in ``broker/lua/core/_strategies.lua``, so that choosing a queue and taking its job are one atomic step. The
 functions here serve ``simulate`` and ``explain``, and ``tests/admin/test_simulate.py`` compares the two.
-
-Each takes the length of every queue, in rank order, the queue of the worker's previous job, and the running jobs.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, NamedTuple, TypeAlias, get_args
 
 from celery_strategies.errors import invalid_setting
 
@@ -23,35 +21,79 @@ Strategy: TypeAlias = Literal["priority", "round_robin", "max_len", "min_len", "
 STRATEGIES: tuple[Strategy, ...] = get_args(Strategy)
 #: A user's own strategy. It receives the names of a worker's queues in rank order, and returns them in any order.
 CustomStrategy: TypeAlias = Callable[[list[str]], Iterable[str]]
-#: A number of jobs for each queue.
-Counts: TypeAlias = Mapping[str, int]
 
 
-def priority(lengths: Counts, previous: str | None, running: Counts) -> list[str]:
+class Facts(NamedTuple):
+    """What a strategy can know about a worker's queues. A number is computed only if the strategy asks for it."""
+
+    #: The queues in rank order.
+    queues: list[str]
+    #: The queues, beginning after that of the worker's previous job.
+    rotation: list[str]
+    #: The queues, beginning with the one that has gone longest without a turn.
+    turns: list[str]
+    #: The number of a queue's waiting jobs.
+    length: Callable[[str], int]
+    #: The number of a queue's running jobs, or its demand if that applies and is lower.
+    busy: Callable[[str], int] = lambda queue: 0
+
+
+def priority(facts: Facts) -> list[str]:
     """Try the queue with the lowest rank first."""
-    return list(lengths)
+    return facts.queues
 
 
-def round_robin(lengths: Counts, previous: str | None, running: Counts) -> list[str]:
+def round_robin(facts: Facts) -> list[str]:
     """Give each queue a turn."""
-    queues = list(lengths)
+    return facts.rotation
+
+
+def max_len(facts: Facts) -> list[str]:
+    """Try the longest queue first."""
+    return sorted(facts.queues, key=facts.length, reverse=True)
+
+
+def min_len(facts: Facts) -> list[str]:
+    """Try the shortest queue first."""
+    return sorted(facts.queues, key=facts.length)
+
+
+def least_busy(facts: Facts) -> list[str]:
+    """Try the queue with the fewest running jobs first. Equals take turns."""
+    return sorted(facts.turns, key=facts.busy)
+
+
+class Definition(NamedTuple):
+    """A built-in strategy, and what the rest of the package knows about it."""
+
+    order: Callable[[Facts], list[str]]
+    #: What the order depends on. A long job yields to another queue only for its ``rank``, or if that is less ``busy``.
+    deciding_fact: str
+    #: Completes "fetches from", given the names of the queues.
+    choice: str
+    #: Why the first queue was chosen, for ``simulate``.
+    reason: str
+
+
+DEFINITIONS = {
+    "priority": Definition(priority, "rank", "the first of {} that has a job", "first in the list"),
+    "round_robin": Definition(round_robin, "rotation", "{} in turn", "next in turn"),
+    "max_len": Definition(max_len, "length", "the longest of {}", "longest"),
+    "min_len": Definition(min_len, "length", "the shortest of {}", "shortest"),
+    "least_busy": Definition(least_busy, "busy", "the least busy of {}", "next in turn"),
+}
+
+
+def get_deciding_fact(strategy: str | CustomStrategy) -> str:
+    """Return what the order of a strategy depends on, or an empty string for a custom strategy."""
+    definition = DEFINITIONS.get(get_strategy_name(strategy))
+    return definition.deciding_fact if definition else ""
+
+
+def rotate(queues: list[str], previous: str | None) -> list[str]:
+    """Return some queues, beginning after *previous*."""
     start = queues.index(previous) + 1 if previous in queues else 0
     return queues[start:] + queues[:start]
-
-
-def max_len(lengths: Counts, previous: str | None, running: Counts) -> list[str]:
-    """Try the longest queue first."""
-    return sorted(lengths, key=lambda queue: -lengths[queue])
-
-
-def min_len(lengths: Counts, previous: str | None, running: Counts) -> list[str]:
-    """Try the shortest queue first."""
-    return sorted(lengths, key=lambda queue: lengths[queue])
-
-
-def least_busy(lengths: Counts, previous: str | None, running: Counts) -> list[str]:
-    """Try the queue with the fewest running jobs first. Equals take turns."""
-    return sorted(round_robin(lengths, previous, running), key=lambda queue: running.get(queue, 0))
 
 
 def compute_demand(running: int, mean: float | None, recent: float | None, gap: float) -> int:
@@ -67,25 +109,17 @@ def compute_demand(running: int, mean: float | None, recent: float | None, gap: 
     return running + math.floor(run_time / max(0.001, gap))
 
 
-FUNCTIONS = {each.__name__: each for each in (priority, round_robin, max_len, min_len, least_busy)}
-
-
-def order_queues(
-    strategy: str | CustomStrategy,
-    lengths: Counts,
-    previous: str | None = None,
-    running: Counts | None = None,
-) -> list[str]:
+def order_queues(strategy: str | CustomStrategy, facts: Facts) -> list[str]:
     """Return the queues in the order in which a strategy tries them. Among equals, the lower rank goes first.
 
     Raises:
         ImproperlyConfigured: The name is unknown, or a custom strategy fails.
     """
     if callable(strategy):
-        return call_custom_strategy(strategy, list(lengths))
-    if strategy not in FUNCTIONS:
+        return call_custom_strategy(strategy, facts.queues)
+    if strategy not in DEFINITIONS:
         raise invalid_setting("strategy", strategy, f"must be one of {', '.join(STRATEGIES)}")
-    return FUNCTIONS[strategy](lengths, previous, running or {})
+    return DEFINITIONS[strategy].order(facts)
 
 
 def call_custom_strategy(strategy: CustomStrategy, queues: Sequence[str]) -> list[str]:
@@ -110,16 +144,10 @@ def describe_order(
     strategy: str | CustomStrategy, queues: Sequence[str], *, priority_across_queues: bool
 ) -> str:
     """Return the order of a worker's fetches in words, such as ``from mail, sms in turn, and by priority only...``."""
-    names = ", ".join(queues)
-    phrases = {
-        "priority": f"the first of {names} that has a job",
-        "round_robin": f"{names} in turn",
-        "max_len": f"the longest of {names}",
-        "min_len": f"the shortest of {names}",
-        "least_busy": f"the least busy of {names}",
-    }
-    name = get_strategy_name(strategy)
-    choice = phrases.get(name, f"{names} in the order of {name}")
+    names, name = ", ".join(queues), get_strategy_name(strategy)
+    choice = f"{names} in the order of {name}"
+    if name in DEFINITIONS:
+        choice = DEFINITIONS[name].choice.format(names)
     if priority_across_queues:
         return f"the job with the highest priority in any queue, and among equals from {choice}"
     return f"from {choice}, and by priority only within that queue"

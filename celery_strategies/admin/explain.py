@@ -32,7 +32,7 @@ from celery_strategies.broker.operations.workers import RunningJob, Worker
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
 from celery_strategies.simulation.fair_share import is_passed_over, select_first
-from celery_strategies.strategies import STRATEGIES, order_queues
+from celery_strategies.strategies import STRATEGIES, Facts, order_queues
 
 #: The maximum number of jobs, queues, tenants or workers that a reason lists.
 MAX_LISTED_NAMES = 3
@@ -252,11 +252,10 @@ class _Explainer:
     def check_strategy(self) -> Iterator[str]:
         """Report the queues that each consumer's strategy would serve first."""
         for worker in self.queue.consumers:
-            count = self._count_busy(worker) if worker.strategy == "least_busy" else 0
             preferred = [
                 f"{queue.name} ({format_count(queue.counts.backlog)})"
                 for queue in self._get_rivals(worker)
-                if _is_preferred(worker, queue, self.queue, count)
+                if self._is_preferred(worker, queue)
                 and (
                     not worker.priority_across_queues
                     or self._count_jobs_above(queue, self.job_list.priority + 1)
@@ -275,9 +274,32 @@ class _Explainer:
             if count := self._count_jobs_above(queue, self.job_list.priority):
                 yield f"{name} has {format_count(count, 'higher-priority job')}"
 
-    def _count_busy(self, worker: Worker) -> int:
-        """Return how busy a worker with ``least_busy`` takes the job's queue to be, once it has passed it over."""
-        queue, tenant = self.queue, self._get_next_tenant()
+    def _is_preferred(self, worker: Worker, rival: Queue) -> bool:
+        """Return whether a worker's strategy tries another queue before the job's, whichever had the last turn.
+
+        A custom strategy runs only in the worker, so nothing is known about its order.
+        """
+        if worker.strategy not in STRATEGIES or rival.name == self.queue.name:
+            return False
+        pair = {each.name: each for each in (rival, self.queue)}
+        queues = sorted(pair, key=worker.queues.index)
+        for turns in (queues, queues[::-1]):
+            facts = Facts(
+                queues,
+                rotation=turns,
+                turns=turns,
+                length=lambda name: pair[name].counts.backlog,
+                busy=lambda name: self._count_busy(worker, pair[name]),
+            )
+            if order_queues(worker.strategy, facts)[0] != rival.name:
+                return False
+        return True
+
+    def _count_busy(self, worker: Worker, queue: Queue) -> int:
+        """Return how busy a worker takes a queue to be, once it has passed over that of the job."""
+        if queue.name != self.queue.name:
+            return len(queue.running_jobs)
+        tenant = self._get_next_tenant()
         running = sum(job.tenant == tenant for job in queue.running_jobs)
         own = {(job.queue, job.tenant) for job in worker.running_jobs}
         if worker.slots > 1 and (queue.name, tenant) not in own:
@@ -421,21 +443,6 @@ class _Explainer:
             runtime = format_age(job.started_at, self.snapshot.now)
             descriptions.append(f"{task} on {worker} for {runtime}")
         return _format_names(descriptions, len(jobs))
-
-
-def _is_preferred(worker: Worker, queue: Queue, other: Queue, count: int) -> bool:
-    """Return whether a worker's strategy tries *queue* before *other*, whichever queue its previous job came from.
-
-    *count* says how busy *other* is. A custom strategy runs only in the worker, so nothing is known about its order.
-    """
-    if worker.strategy not in STRATEGIES or queue.name == other.name:
-        return False
-    pair = sorted((queue, other), key=lambda each: worker.queues.index(each.name))
-    lengths = {each.name: each.counts.backlog for each in pair}
-    running = {queue.name: len(queue.running_jobs), other.name: count}
-    return all(
-        order_queues(worker.strategy, lengths, name, running)[0] == queue.name for name in lengths
-    )
 
 
 def _describe_tenants(jobs: Sequence[RunningJob]) -> str:

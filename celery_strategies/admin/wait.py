@@ -11,6 +11,7 @@ from celery_strategies.admin.snapshot import Queue, Wait
 from celery_strategies.broker.models import STARVATION_SECONDS
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.operations.queries import JobList, StoredQueue
+from celery_strategies.strategies import get_deciding_fact
 
 
 def add_waits(reader: MessageReader, queue: Queue, state: StoredQueue, now: float) -> Queue:
@@ -114,7 +115,8 @@ def _find_starving_behind(queue: Queue) -> list[str]:
     for worker in queue.consumers:
         busy = {job.queue for job in worker.running_jobs}
         names = [name for name in worker.queues[: worker.queues.index(queue.name)] if name in busy]
-        if worker.strategy != "priority" or len(worker.running_jobs) < worker.slots or not names:
+        is_full = len(worker.running_jobs) >= worker.slots
+        if not (names and is_full and get_deciding_fact(worker.strategy) == "rank"):
             return []
         preferred.update(dict.fromkeys(names))
     return list(preferred)

@@ -118,14 +118,15 @@ def _build_body(name: str) -> str:
 def _bundle(opening: str, body: str, kombu_names: KombuNames) -> Script:
     """Return *opening*, the prelude, the modules that *body* needs, and *body*."""
     modules: dict[str, str] = {}
-    _collect_modules(body, modules)
+    prelude = read_source("_prelude")
+    _collect_modules(prelude + body, modules)
     # Redis runs a whole script in every call, and one function is created faster than one for each module.
     branches = (
-        f"if name == '{module}' then\n{_presize_table(module, text)}end\n"
+        f"if name == '{module}' then\n{_presize_tables(text)}end\n"
         for module, text in modules.items()
     )
     loader = f"function load_module(name)\n{''.join(branches)}end\n"
-    code = _COMMENT_LINE.sub("", opening + read_source("_prelude") + loader + body)
+    code = _COMMENT_LINE.sub("", opening + prelude + loader + body)
     return Script.from_source(_insert_values(_KEY.sub(_expand_key, code), kombu_names))
 
 
@@ -204,11 +205,12 @@ def _expand_key(match: re.Match[str]) -> str:
     return f"({' .. '.join(terms)})"
 
 
-def _presize_table(module: str, source: str) -> str:
-    """Return a module whose table is created with a field for each of its functions. Growing a table is slow."""
-    names = re.findall(rf"^function {module}\.(\w+)", source, re.MULTILINE)
-    opening = f"\nlocal {module} = {{"
-    return source.replace(opening, opening + "".join(f" {name} = false," for name in names))
+def _presize_tables(source: str) -> str:
+    """Return a module whose tables are created with a field for each of their functions. Growing a table is slow."""
+    for table, name in re.findall(r"^function (\w+)\.(\w+)", source, re.MULTILINE):
+        opening = f"\nlocal {table} = {{"
+        source = source.replace(opening, f"{opening} {name} = false,")
+    return source
 
 
 def _collect_modules(source: str, modules: dict[str, str]) -> None:

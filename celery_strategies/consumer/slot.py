@@ -53,7 +53,7 @@ class Slot:
         #: What the next fetch acks, and the last ack that Redis has confirmed.
         self.pending_ack: DeliveryTag | None = None
         self.last_ack: DeliveryTag | None = None
-        #: The queue for which the last job has given up the slot. The next fetch tries it first, unless ranks decide.
+        #: The queue for which the last job has given up the slot. The next fetch tries it first.
         self.preferred_queue: str | None = None
         #: When the last fetch began, and when the last fetch after a job did. In ``time.monotonic()`` seconds.
         self._fetched_at = self._job_ended_at = -math.inf
@@ -90,9 +90,7 @@ class Slot:
                 call_number=state.call_number,
                 stats_entry=state.stats_entry,
                 woken_for=self._get_wakeup_queue() if is_woken else "",
-                preferred_queue=None
-                if context.settings.strategy == "priority"
-                else self.preferred_queue,
+                preferred_queue=self.preferred_queue,
                 on_timer=self.request_promotion,
             )
         finally:

@@ -44,6 +44,7 @@ from celery_strategies.resumable.checkpointer import NO_STATE, Checkpointer, Loo
 from celery_strategies.resumable.models import Checkpoint, Competition, Verdict
 from celery_strategies.resumable.options import get_checkpoint_timeout, get_time_slice
 from celery_strategies.resumable.store import save_checkpoint, yield_job
+from celery_strategies.strategies import get_deciding_fact
 
 logger = get_logger(__name__)
 
@@ -356,7 +357,9 @@ class JobCheckpointer(Checkpointer, RunHooks):
             job.slot.state.stats_entry = encode_yield_entry(self._task_name)
             job.settle(self._build_yield())
             # If another queue took the slot, one job after the other would yield for the same waiting job.
-            job.slot.preferred_queue = self.waiting_queue
+            # Where ranks decide, they also do so for this slot.
+            if get_deciding_fact(job.slot.context.info.strategy) != "rank":
+                job.slot.preferred_queue = self.waiting_queue
         return True
 
     def on_settle(self, outcome: Outcome) -> None:

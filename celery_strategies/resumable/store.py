@@ -8,6 +8,7 @@ from celery_strategies.broker.models import DeliveryTag
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.store.base import encode_queues
 from celery_strategies.resumable.models import Competition, Verdict
+from celery_strategies.strategies import get_deciding_fact
 
 
 def save_checkpoint(
@@ -39,7 +40,7 @@ def save_checkpoint(
     arguments += (int(has_state), int(has_advanced))
     if competition:
         time_slice, queues, strategy, across_queues = competition
-        arguments += (time_slice * 1000, strategy, int(across_queues))
+        arguments += (time_slice * 1000, get_deciding_fact(strategy), int(across_queues))
         arguments += encode_queues(store.keys.names, tuple(queues))[1]
     verdict, *queue = store.run_script("checkpoint", *arguments)
     return Verdict(verdict.decode()), queue[0].decode() if queue else None

@@ -29,6 +29,7 @@ from celery_strategies.sidecar.heartbeat import Heartbeat
 from celery_strategies.sidecar.recoverer import Recoverer
 from celery_strategies.sidecar.reporter import UsageReporter
 from celery_strategies.sidecar.waker import Waker
+from celery_strategies.strategies import get_deciding_fact
 from celery_strategies.system import open_exit_notifier, wait_readable
 
 logger = logging.getLogger(__name__)
@@ -178,7 +179,10 @@ class Sidecar:
             stalled_seconds = self.context.store.maintain_queues(pending[:MAINTENANCE_BATCH_SIZE])
             del pending[: len(stalled_seconds)]
             for queue, seconds in stalled_seconds.items():
-                if seconds >= STARVATION_SECONDS and self.context.info.strategy == "priority":
+                if (
+                    seconds >= STARVATION_SECONDS
+                    and get_deciding_fact(self.context.info.strategy) == "rank"
+                ):
                     self._warn_if_starving(queue, seconds)
             yield
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from celery_strategies.strategies import CustomStrategy, order_queues
+from celery_strategies.strategies import DEFINITIONS, CustomStrategy, Facts, order_queues, rotate
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,8 @@ def simulate_strategy(
     """
     lengths, queue = dict(backlog), None
     for number in range(1, sum(lengths.values()) + 1):
-        order = order_queues(strategy, lengths, previous=queue)
+        turns = rotate(list(lengths), queue)
+        order = order_queues(strategy, Facts(list(lengths), turns, turns, lengths.__getitem__))
         candidates = [name for name in order if lengths[name]]
         queue = candidates[0]
         reason = _describe_choice(strategy, order, candidates, queue, lengths)
@@ -53,13 +54,12 @@ def _describe_choice(
     """Describe why the strategy chose *queue* among the non-empty *candidates*."""
     if len(candidates) == 1:
         return "only non-empty queue"
-    if strategy in ("max_len", "min_len"):
-        reason = "longest" if strategy == "max_len" else "shortest"
+    definition = None if callable(strategy) else DEFINITIONS[strategy]
+    reason = definition.reason if definition else "first in the strategy's order"
+    if definition and definition.deciding_fact == "length":
         equal = [name for name in candidates if lengths[name] == lengths[queue] and name != queue]
         return f"tied with {', '.join(equal)}; first in the list" if equal else reason
     skipped = order[: order.index(queue)]
     if skipped:
         return f"{', '.join(skipped)} {'is' if len(skipped) == 1 else 'are'} empty"
-    if strategy == "priority":
-        return "first in the list"
-    return "first in the strategy's order" if callable(strategy) else "next in turn"
+    return reason

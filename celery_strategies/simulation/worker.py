@@ -8,7 +8,7 @@ from typing import Generic, NamedTuple
 
 from celery_strategies.broker.constants import BORROW_GAP_MS
 from celery_strategies.simulation.fair_share import FairQueue, Job, Start
-from celery_strategies.strategies import CustomStrategy, compute_demand, order_queues
+from celery_strategies.strategies import CustomStrategy, Facts, compute_demand, order_queues, rotate
 
 
 class Fetched(NamedTuple):
@@ -27,7 +27,7 @@ class SimulatedWorker(Generic[Job]):
     ) -> None:
         self._queues = {name: FairQueue[Job](by_time=by_time) for name in queues}
         self._strategy = strategy
-        #: In rank order, or for ``least_busy`` in the order of the turns.
+        #: In the order of the turns.
         self._lengths = dict.fromkeys(self._queues, 0)
         self._borrowed = dict.fromkeys(self._queues, 0)
         self._started_at = dict.fromkeys(self._queues, -math.inf)
@@ -43,15 +43,22 @@ class SimulatedWorker(Generic[Job]):
 
     def fetch(self, now: float, ended: Fetched | None = None) -> tuple[Job, Fetched]:
         """Start the next job, in a slot whose last job has just *ended*, or else in an idle one. One must wait."""
-        counts = self._count_busy(now, ended) if self._strategy == "least_busy" else {}
-        order = order_queues(self._strategy, self._lengths, self._previous, counts)
+        queues, counts = list(self._queues), dict[str, int]()
+
+        def busy(name: str) -> int:
+            if not counts:
+                counts.update(self._count_busy(now, ended))
+            return counts[name]
+
+        rotation, turns = rotate(queues, self._previous), list(self._lengths)
+        order = order_queues(
+            self._strategy, Facts(queues, rotation, turns, self._lengths.__getitem__, busy)
+        )
         name = self._previous = next(filter(self._lengths.get, order))
         is_borrowed = counts.get(name, math.inf) < self._queues[name].running
         job, start = self._queues[name].start()
-        self._lengths[name] -= 1
-        if counts:
-            self._lengths[name], self._started_at[name] = self._lengths.pop(name), now
-            self._borrowed[name] += is_borrowed and not start.tenant
+        self._lengths[name], self._started_at[name] = self._lengths.pop(name) - 1, now
+        self._borrowed[name] += is_borrowed and not start.tenant
         return job, Fetched(name, start, is_borrowed)
 
     def finish(self, fetched: Fetched, run_time: float) -> None:

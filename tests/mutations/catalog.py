@@ -39,7 +39,7 @@ MUTATIONS = {
         "if #registration.single_active > 0 and not dormant_interval_ms then",
     ),
     "long-jobs-shut-their-queue-out": Mutation(
-        "broker/lua/core/fetch.lua", "(count > lowest or had_slot)", "had_slot"
+        "broker/lua/fair_share/_least_busy.lua", "(count > lowest or had_slot)", "had_slot"
     ),
     "demand-ignores-own-jobs": Mutation(
         "broker/lua/fair_share/_least_busy.lua",
@@ -87,7 +87,7 @@ MUTATIONS = {
         "queues.wake_worker(queue) -- The whole queue was blocked.",
     ),
     "fetch-overlooks-other-tenants": Mutation(
-        "broker/lua/core/fetch.lua",
+        "broker/lua/core/_selection.lua",
         "has_subqueues and require('fair_share').has_eligible(queue, digits)",
         "false",
     ),
@@ -96,13 +96,13 @@ MUTATIONS = {
         "this_call.first_timer and this_call.first_timer - clock.now_ms or ",
     ),
     "new-slots-unblock-no-queue": Mutation(
-        "broker/lua/limits/_slots.lua", "limits.mark_changed(ids.queue_limit(queue))"
+        "broker/lua/limits/_limits.lua", "limits.mark_changed(ids.queue_limit(queue))"
     ),
     "silence-lifts-a-plan": Mutation(
         "broker/lua/limits/_plans.lua", "value == constants.DEFAULT_PLAN and {} or nil", "{}"
     ),
     "plan-reaches-no-other-queue": Mutation(
-        "broker/lua/limits/_plans.lua", "require('queues').announce_tenant_rules()"
+        "broker/lua/limits/_plans.lua", "queues.announce_tenant_rules()"
     ),
     "refund-is-repeated": Mutation(
         "broker/lua/limits/settle_cost.lua", "job.costs[limit_id] = cost"
@@ -117,8 +117,7 @@ MUTATIONS = {
     ),
     "unstarted-job-uses-rate": Mutation(
         "broker/lua/core/_settlement.lua",
-        "release(limit_id, reservation, not started and",
-        "release(limit_id, reservation, false and",
+        "limits.refund(limit_id, reservations.get_cost(reservation, limit_id))",
     ),
     "due-job-joins-backlog": Mutation(
         "broker/lua/fair_share/_classifier.lua", "due = not is_ordered, "
@@ -206,7 +205,7 @@ MUTATIONS = {
         "resumable/lua/checkpoint.lua", " and number > (reservation.checkpoint or 0)"
     ),
     "yield-lets-group-go-on": Mutation(
-        "resumable/lua/yield.lua", "reservation.ordered and", "false and"
+        "resumable/lua/yield.lua", "if reservation.ordered then", "if false then"
     ),
     "yield-frees-lock": Mutation(
         "broker/lua/limits/_permits.lua", "running.add(limit_id, tenant, owner)"
@@ -229,18 +228,16 @@ MUTATIONS = {
         "false",
     ),
     "plain-queue-is-never-busy": Mutation(
-        "broker/lua/core/fetch.lua", "count_as_running(reservation, encoded_options[position])"
+        "broker/lua/fair_share/_least_busy.lua", "reservation.limits[1] ~= limit_id", "false"
     ),
     "two-jobs-yield-for-one": Mutation(
         "resumable/lua/_preemption.lua", "not is_claimed(queue, tag)", "true"
     ),
     "no-yield-to-higher-priority": Mutation(
-        "resumable/lua/_preemption.lua",
-        "difference < 0 or difference == 0",
-        "difference == 0",
+        "resumable/lua/_preemption.lua", "priority < reservation.priority", "false"
     ),
     "resumed-job-is-charged-again": Mutation(
-        "broker/lua/limits/acquire_limits.lua", "resumes and 0 or limit.cost", "limit.cost"
+        "broker/lua/limits/acquire_limits.lua", "charged[limit.id] = 0"
     ),
     "slot-yields-without-state": Mutation(
         "resumable/job.py",

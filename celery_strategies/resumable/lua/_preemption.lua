@@ -13,14 +13,11 @@ local commands = require('commands')
 local dequeue = require('dequeue')
 local fair_share = require('fair_share')
 local ids = require('ids')
-local keys = require('keys')
 local limits = require_lazily('limits')
 local queues = require('queues')
 local reservations = require('reservations')
 local running = require('running')
 local workers = require('workers')
-
-local call = commands.call
 
 local preemption = {}
 
@@ -76,12 +73,14 @@ end
 
 -- Return whether a priority of a queue goes before a reserved job. `outranks` says whether the queue does.
 local function goes_before(reservation, queue, priority, outranks, across_queues)
-  local difference = (across_queues or queue == reservation.queue) and priority - reservation.priority or 0
-  return difference < 0 or difference == 0 and outranks
+  if (across_queues or queue == reservation.queue) and priority ~= reservation.priority then
+    return priority < reservation.priority
+  end
+  return outranks
 end
 
--- Return whether the tenant of a result of dequeue.peek() is not that of a reserved job, and already holds as many
--- slots for its weight, in all of the worker's queues together. If `equal_may_go`, that tenant must hold more.
+-- Return whether a waiting job's tenant already holds as many slots for its weight as a reserved job's tenant, in all
+-- of the worker's queues together. With `equal_may_go`, it must hold more. `turn` comes from dequeue.peek().
 local function holds_as_much(turn, reservation, selection, equal_may_go)
   local tenant, own, other = ids.parse_subqueue(reservation.subqueue), 0, 0
   if turn == true or turn.tenant == tenant then
@@ -99,8 +98,8 @@ end
 -- Return the queues with a job that may run, and that goes before a reserved job by the strategy or by its priority.
 -- Returns nil if the slot could thus go to a tenant that holds as much.
 local function find_urgent_queues(reservation, selection, standby)
-  local outranks, found = selection.strategy == 'priority', {}
-  local own_count = selection.strategy == 'least_busy' and running.count_queue(reservation.queue)
+  local outranks, found = selection.deciding_fact == 'rank', {}
+  local own_count = selection.deciding_fact == 'busy' and running.count_queue(reservation.queue)
   for _, each in ipairs(selection) do
     local queue = each.queue
     outranks = outranks and queue ~= reservation.queue
@@ -162,8 +161,8 @@ local function claim_yield(reservation, queue)
 end
 
 -- Return the queue for which a reserved job must yield, or nil. `selection` is an array of the worker's queues in rank
--- order, each {queue, priorities}, and has the fields `strategy`, `across_queues`. Like a fetch, this may classify new
--- messages and block subqueues.
+-- order, each {queue, priorities}, and has the fields `deciding_fact` and `across_queues`. Like a fetch, this may
+-- classify new messages and block subqueues.
 function preemption.decide(reservation, selection, time_slice_ms)
   local worker_id = reservations.parse_tag(reservation.tag)
   local worker_key = keys.worker(worker_id)
@@ -174,14 +173,15 @@ function preemption.decide(reservation, selection, time_slice_ms)
     return nil
   end
   local urgent = find_urgent_queues(reservation, selection, standby)
-  local queue = urgent and urgent[1]
   if not urgent then
     return nil
-  elseif candidate_worker and (not queue or queue == reservation.queue) then
-    return nil -- The candidate's worker may not consume this worker's other queues.
+  elseif candidate_worker and (not urgent[1] or urgent[1] == reservation.queue) then
+    return nil -- The candidate yields instead, but only for its own queue: its worker may not consume the others.
+  elseif urgent[1] then
+    return claim_yield(reservation, urgent[1])
+  elseif is_served and loses_turn(reservation, selection, time_slice_ms) then
+    return claim_yield(reservation, reservation.queue)
   end
-  queue = queue or is_served and loses_turn(reservation, selection, time_slice_ms) and reservation.queue
-  return queue and claim_yield(reservation, queue) or nil
 end
 
 return preemption

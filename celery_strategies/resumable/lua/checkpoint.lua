@@ -1,14 +1,12 @@
 -- Save a running job's checkpoint, and tell the job whether to go on.
 -- ARGV: prefix, delivery tag, number of this call for the job, task id, the record's new `properties` (optional),
 --   1 if that has a state, 1 if that is past the one from which the job has resumed, then if the job is ready to
---   yield: time slice (ms), the worker's strategy, 1 if priorities count across queues, and for each of the worker's
---   queues in rank order: name, priorities (as '0369')
+--   yield: time slice (ms), the fact that decides the worker's strategy (see strategies.py), 1 if priorities count
+--   across queues, and for each of the worker's queues in rank order: name, priorities (as '0369')
 -- Returns: {Verdict in `models`}, and after YIELD the queue of the job that waits, if it is for one
 -- Safe to repeat: a call that arrives after a later one saves nothing, and a job that was told to yield is told again.
-local call = require('commands').call
 local clock = require('clock')
 local jobs = require('jobs')
-local keys = require('keys')
 local queues = require('queues')
 local reservations = require('reservations')
 
@@ -49,7 +47,7 @@ elseif not time_slice_ms or reservation.detached then
   return { models.Verdict.CONTINUE }
 end
 
-local selection = { strategy = ARGV[9], across_queues = ARGV[10] == '1' }
+local selection = { deciding_fact = ARGV[9], across_queues = ARGV[10] == '1' }
 for i = FIRST_QUEUE_ARGUMENT, #ARGV, 2 do
   selection[#selection + 1] = { queue = ARGV[i], priorities = ARGV[i + 1] }
 end

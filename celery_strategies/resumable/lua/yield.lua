@@ -19,10 +19,13 @@ if job then
   job.properties, job.crashes = ARGV[3], nil -- The job has made progress since any crash.
   if not (settlement.hand_over(job) or settlement.suspend(reservation, job)) then
     local tenant = ids.parse_subqueue(reservation.subqueue)
-    -- Like a retry that is due, an ordered job blocks its sequence until it is fetched.
-    local limit_id = reservation.ordered and ids.retry_limit(reservation.queue, reservation.priority, tenant)
-    local subqueue = limit_id and ids.throttled_subqueue(tenant, limit_id) or reservation.subqueue and tenant
-    settlement.requeue_front(setmetatable({ subqueue = subqueue }, { __index = reservation }), job, true)
+    if reservation.ordered then -- Like a retry that is due, the job blocks its sequence until it is fetched.
+      local limit_id = ids.retry_limit(reservation.queue, reservation.priority, tenant)
+      reservation.subqueue = ids.throttled_subqueue(tenant, limit_id)
+    elseif reservation.subqueue then
+      reservation.subqueue = tenant
+    end
+    settlement.requeue_front(reservation, job, true)
   end
   hooks.notify('on_yielded', reservation)
 end

@@ -4,9 +4,7 @@
 --   latest               the generation of the newest job
 --   started, started_id  the generation and the task id of the newest job that has started
 --   job:<token>          the generation of each message that waits, runs, or is kept as failed
-local call = require('commands').call
 local clock = require('clock')
-local keys = require('keys')
 
 local generations = {}
 

@@ -3,7 +3,6 @@
 -- ARGV: prefix, delivery tag
 -- Returns: nil
 -- Safe to repeat: the call only overwrites state.
-local call = require('commands').call
 local reservations = require('reservations')
 local unique = require('unique')
 

@@ -8,13 +8,10 @@ local clock = require('clock')
 local commands = require('commands')
 local generations = require_lazily('generations')
 local jobs = require('jobs')
-local keys = require('keys')
 local layout = require('layout')
 local messages = require('messages')
 local stats = require('stats')
 local unique = require('unique')
-
-local call = commands.call
 
 local refusal = layout.refuse_unknown(redis.call('MGET', keys.layout)[1])
 if refusal then

@@ -3,7 +3,6 @@
 -- ARGV: prefix, delivery tag, the worker's time (Unix ms)
 -- Returns: 1 if the job may start; 0 if the reservation has ended; or the task id of the job that supersedes this one
 -- Safe to repeat: the second call finds the key free, or no reservation.
-local call = require('commands').call
 local generations = require('generations')
 local jobs = require('jobs')
 local reservations = require('reservations')
@@ -28,7 +27,8 @@ elseif is_replaced then
 else
   unique.release(job.unique)
   local own_key, token, mode = unique.parse(job.unique)
-  return mode == 'debounce' and generations.start(own_key, token, jobs.get_id(job)) or 1
+  local later_id = mode == 'debounce' and generations.start(own_key, token, jobs.get_id(job))
+  return later_id or 1
 end
 settlement.release(reservation, false)
 return 0

@@ -6,7 +6,7 @@ from flask import Blueprint, Response, request
 
 from celery_strategies.admin import simulate_strategy
 from celery_strategies.simulation.replay import LoggedJob, compare_disciplines
-from celery_strategies.strategies import FUNCTIONS, STRATEGIES
+from celery_strategies.strategies import DEFINITIONS, STRATEGIES
 from celery_strategies.web.parameters import get_integer
 from celery_strategies.web.rendering import render
 
@@ -14,7 +14,7 @@ DEFAULT_BACKLOG = {"alerts": 2, "reports": 6, "exports": 4}
 MAX_JOBS_PER_QUEUE = 12
 #: The number of jobs of each simulated tenant, and the most slots that they can share.
 HEAVY_JOBS, LIGHT_JOBS, MAX_SLOTS = 100, 20, 64
-DESCRIPTIONS = {name: function.__doc__ for name, function in FUNCTIONS.items()}
+DESCRIPTIONS = {name: each.order.__doc__ for name, each in DEFINITIONS.items()}
 
 blueprint = Blueprint("simulator", __name__)
 

@@ -2,8 +2,6 @@
 -- ARGV: prefix, stream ('changes' or 'revokes'), entry (JSON), id of the worker that received the command (optional)
 -- Returns: the id of the entry, or nil if another worker has already recorded the command
 -- Safe to repeat: at worst the log shows the change twice.
-local call = require('commands').call
-local keys = require('keys')
 local memory = require('memory')
 
 local stream, entry, worker_id = ARGV[2], ARGV[3], ARGV[4]

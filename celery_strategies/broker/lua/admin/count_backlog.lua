@@ -6,12 +6,9 @@
 local budget = require('budget')
 local commands = require('commands')
 local ids = require('ids')
-local keys = require('keys')
 local messages = require_lazily('messages')
 local queues = require_lazily('queues')
 local subqueues = require_lazily('subqueues')
-
-local call = commands.call
 
 local queue, priorities, tenant, default_header = unpack(ARGV, 2, 5)
 -- Workers sort new messages by tenant within moments, so more are rarely left.

@@ -10,13 +10,10 @@ local commands = require('commands')
 local finished = require('finished')
 local ids = require('ids')
 local jobs = require('jobs')
-local keys = require('keys')
 local messages = require('messages')
 local queues = require('queues')
 local subqueues = require('subqueues')
 local unique = require('unique')
-
-local call = commands.call
 
 local ARGUMENTS_PER_JOB = 8
 

@@ -3,12 +3,10 @@
 -- ARGV: prefix, dry run (0 or 1), reference, ...
 -- Returns: the queue of each such record
 -- Safe to repeat: the second call finds the references.
-local call = require('commands').call
 local classifier = require('classifier')
 local failed_jobs = require('failed_jobs')
 local fair_share = require('fair_share')
 local jobs = require('jobs')
-local keys = require('keys')
 local queues = require('queues')
 local reservations = require('reservations')
 local subqueues = require('subqueues')

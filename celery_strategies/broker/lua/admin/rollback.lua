@@ -9,12 +9,9 @@
 local budget = require('budget')
 local commands = require('commands')
 local fair_share = require('fair_share')
-local keys = require('keys')
 local scheduled = require('scheduled')
 local subqueues = require('subqueues')
 local unique = require('unique')
-
-local call = commands.call
 
 local queue, batch_size, moved = ARGV[2], tonumber(ARGV[3]), 0
 if call('ZCARD', keys.consumers(queue)) > 0 then

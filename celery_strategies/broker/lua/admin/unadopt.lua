@@ -3,10 +3,8 @@
 -- Returns: the number of jobs moved
 -- Safe to repeat: call it until it returns 0.
 local budget = require('budget')
-local call = require('commands').call
 local ids = require('ids')
 local jobs = require('jobs')
-local keys = require('keys')
 local queues = require('queues')
 local subqueues = require('subqueues')
 

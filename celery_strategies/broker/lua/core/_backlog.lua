@@ -1,12 +1,36 @@
--- Delete the jobs of a queue that are not running.
+-- Look at the waiting jobs of a queue as a whole, or delete them.
 local commands = require('commands')
+local fair_share = require('fair_share')
 local hooks = require('hooks')
+local ids = require('ids')
 local jobs = require('jobs')
-local keys = require('keys')
-local scheduled = require('scheduled')
-local subqueues = require('subqueues')
+local limits = require('limits')
+local scheduled = require_lazily('scheduled')
+local subqueues = require_lazily('subqueues')
 
 local backlog = {}
+
+-- Return the message that a free slot would probably fetch next, or nil if the queue is empty, paused or at its limit.
+-- `priorities` is a string of digits.
+function backlog.peek(queue, priorities)
+  local lists = {}
+  for priority in priorities:gmatch('%d') do
+    table.insert(lists, keys.kombu_list(queue, priority))
+    table.insert(lists, keys.subqueues(queue, priority))
+  end
+  if call('EXISTS', unpack(lists)) == 0 or not limits.get_state(ids.queue_limit(queue)).has_capacity then
+    return nil
+  end
+  for priority in priorities:gmatch('%d') do
+    local turn = fair_share.peek(queue, priority)
+    local ref = turn and call('ZRANGE', keys.jobs(queue, priority, turn.tenant), '0', '0')[1]
+    local message = ref and call('HGET', keys.messages, ref)
+    message = message or commands.call_list('LINDEX', keys.kombu_list(queue, priority), -1)
+    if message then
+      return message
+    end
+  end
+end
 
 -- Delete a job that has left its place.
 local function delete(job)
@@ -27,7 +51,7 @@ function backlog.delete_batch(queue, priorities, batch_size)
     end
     while count < batch_size do
       -- From the end, where the throttled subqueues are: a tenant stays listed while one of them is unblocked.
-      local subqueue = commands.call('ZREVRANGE', keys.subqueues(queue, priority), '0', '0')[1]
+      local subqueue = call('ZREVRANGE', keys.subqueues(queue, priority), '0', '0')[1]
       if not subqueue then
         break
       end

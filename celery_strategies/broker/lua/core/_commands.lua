@@ -1,7 +1,6 @@
 -- Run Redis commands so that a damaged or foreign key cannot abort a script. Redis does not roll back a failed script,
 -- so an error halfway could lose a message, and would recur for every queue of the worker.
 local clock = require('clock')
-local keys = require('keys')
 
 local commands = {}
 

@@ -1,19 +1,15 @@
 -- Keep the stored options of a queue equal to those that its living workers declare when they register.
 local commands = require('commands')
-local keys = require('keys')
 local queues = require('queues')
-
-local call = commands.call
 
 local declarations = {}
 
 -- Larger than any time in milliseconds, so that strictness outranks a worker's start time.
 local STRICTNESS_SCALE = 1e13
 
--- Replace the configured options of a queue with `encoded` (JSON) and wake its workers, unless they are already stored.
--- Pauses and overrides stay. Returns `needs_unblock`, which is truthy (true or 'in progress') if unblock_tenants.lua
--- must run. That is stored too, because the reply may be lost. The queue's consumers other than `worker_id`, which may
--- be nil, then register again.
+-- Replace the configured options of a queue with `encoded` (JSON), unless they are already stored. Pauses and overrides
+-- stay. The queue's workers are woken, and all but `worker_id`, which may be nil, register again.
+-- Returns whether unblock_tenants.lua must run. The options store that as `needs_unblock`, in case the reply is lost.
 function declarations.apply(queue, encoded, worker_id)
   local stored = call('HGET', keys.queues, queue)
   local previous, digest = commands.decode(stored, keys.queues), encoded ~= '{}' and redis.sha1hex(encoded) or nil
@@ -29,7 +25,7 @@ function declarations.apply(queue, encoded, worker_id)
   -- Even empty options are saved, because jobs may remain in the queue's subqueues.
   queues.save_options(queue, options)
   commands.set_or_delete(keys.state(queue), 'share_by_time', options.share_by_time and 1)
-  require('slots').recount(queue)
+  require('limits').recount_slots(queue)
   queues.wake_worker(queue)
   if call('ZCARD', keys.consumers(queue)) > (worker_id and 1 or 0) then
     commands.increment_revision()

@@ -8,7 +8,6 @@ local commands = require('commands')
 local hooks = require('hooks')
 local ids = require('ids')
 local jobs = require('jobs')
-local keys = require('keys')
 local messages = require('messages')
 local scheduled = require('scheduled')
 local subqueues = require('subqueues')
@@ -43,7 +42,7 @@ local function get_eta(envelope, now_ms)
     return nil
   end
   local is_special = type(headers[constants.SEQUENCE_HEADER]) == 'string' or hooks.has_claim(envelope)
-  if is_special or type(headers.id) ~= 'string' or commands.call('ZSCORE', keys.revoked, headers.id) then
+  if is_special or type(headers.id) ~= 'string' or call('ZSCORE', keys.revoked, headers.id) then
     return nil
   end
   return eta_ms
@@ -57,7 +56,7 @@ local function peek(reservation)
     return commands.call_list('LINDEX', keys.kombu_list(queue, priority), -1)
   end
   local key = keys.jobs(queue, priority, subqueue)
-  local refs = commands.call('ZRANGEBYSCORE', key, constants.DUE_BELOW, '+inf', 'LIMIT', '0', '2')
+  local refs = call('ZRANGEBYSCORE', key, constants.DUE_BELOW, '+inf', 'LIMIT', '0', '2')
   local job = refs[2] and jobs.get(refs[1])
   return job and not jobs.has_changes(job) and jobs.get_message(job), job
 end

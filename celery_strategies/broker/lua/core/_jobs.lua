@@ -25,10 +25,7 @@ local clock = require('clock')
 local commands = require('commands')
 local hooks = require('hooks')
 local ids = require('ids')
-local keys = require('keys')
 local messages = require('messages')
-
-local call = commands.call
 
 local jobs = {}
 
@@ -75,9 +72,11 @@ end
 -- Return the record for a reference that a queue holds. If the record was deleted from outside, make one from the
 -- message. If that is gone too, return nil.
 function jobs.resolve(ref, queue, priority)
-  return jobs.get(ref)
-    or call('HEXISTS', keys.messages, ref) == 1 and { ref = ref, queue = queue, priority = '' .. priority }
-    or nil
+  local job = jobs.get(ref)
+  if not job and call('HEXISTS', keys.messages, ref) == 1 then
+    return { ref = ref, queue = queue, priority = '' .. priority }
+  end
+  return job
 end
 
 -- Return the records with a task id.

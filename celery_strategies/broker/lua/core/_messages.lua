@@ -62,8 +62,9 @@ local function format_id(id)
     return string.format('%.0f', id)
   end
   local hex = as_table(as_table(id).__value__).hex
-  return type(hex) == 'string' and format_id(table.concat({ hex:match('^(........)(....)(....)(....)(.*)$') }, '-'))
-    or nil
+  if type(hex) == 'string' then
+    return format_id(table.concat({ hex:match('^(........)(....)(....)(....)(.*)$') }, '-'))
+  end
 end
 
 -- Return a message's task id. Task protocol 1 has it only in the properties. A message without one gets an id that is

@@ -1,9 +1,6 @@
 -- Queue options (QueueOptions in `models`), and wakeups for idle workers.
 local commands = require('commands')
 local ids = require('ids')
-local keys = require('keys')
-
-local call = commands.call
 
 local queues = {}
 

@@ -10,12 +10,10 @@
 local clock = require('clock')
 local commands = require('commands')
 local declarations = require('declarations')
-local keys = require('keys')
+local limits = require_lazily('limits')
 local locks = require('locks')
 local queues = require('queues')
 local workers = require('workers')
-
-local call = commands.call
 
 local registration = {}
 
@@ -23,6 +21,64 @@ local registration = {}
 local STANDBY_POLL_FACTOR = 3
 -- Registering again restores what was deleted from outside. A worker with many queues does that less often.
 local HEARTBEATS_PER_REGISTRATION, TTL_PER_QUEUE_MS, MAX_TTL_MS = 20, 200, 300000
+
+-- Make all workers register again if a consumer of a queue has a lower priority, and so may start or stop standing by.
+local function notify_standby(queue, consumer_priority)
+  if consumer_priority and call('ZCOUNT', keys.consumers(queue), '-inf', '(' .. consumer_priority) > 0 then
+    commands.increment_revision()
+  end
+end
+
+-- Remove a worker from the consumers of a queue, and withdraw the options that it has declared.
+local function leave_queue(worker_id, queue)
+  notify_standby(queue, call('ZSCORE', keys.consumers(queue), worker_id))
+  local had_precedence = call('ZREVRANK', keys.declarations(queue), worker_id) == 0
+  call('ZREM', keys.consumers(queue), worker_id)
+  call('ZREM', keys.declarations(queue), worker_id)
+  limits.recount_slots(queue)
+  if call('EXISTS', keys.consumers(queue)) == 0 then
+    call('DEL', keys.marker(queue), keys.last_marker(queue))
+    return
+  end
+  -- The worker may have been the one that watched the queue, or that had planned its next promotion.
+  queues.set_marker(queue, models.Marker.TIMER)
+  if had_precedence then
+    commands.increment_revision()
+  end
+end
+
+-- Register a worker as a consumer of exactly these queues, with its consumer priority and its number of slots. For each
+-- new queue, requests a timer review. `missed_heartbeat` says that its heartbeat is late.
+function registration.set_queues(worker_id, queue_names, consumer_priority, slot_count, missed_heartbeat)
+  local key, encoded, consumed = keys.worker(worker_id), cjson.encode(queue_names), {}
+  local is_resized = slot_count and slot_count ~= tonumber(call('HGET', key, 'slots'))
+  if is_resized then
+    call('HSET', key, 'slots', slot_count)
+  end
+  for _, queue in ipairs(queue_names) do
+    consumed[queue] = true
+    local is_new = call('ZADD', keys.consumers(queue), 'CH', consumer_priority, worker_id) == 1
+    if is_new then
+      call('HDEL', keys.state(queue), 'rolled_back')
+      queues.request_timer_review(queue)
+    end
+    if is_new or is_resized then
+      limits.recount_slots(queue)
+    end
+    if is_new or missed_heartbeat then
+      notify_standby(queue, consumer_priority)
+    end
+  end
+  local previous = call('HGET', key, 'queues')
+  if previous ~= encoded then
+    for _, queue in ipairs(commands.decode(previous, key) or {}) do
+      if not consumed[queue] then
+        leave_queue(worker_id, queue)
+      end
+    end
+    call('HSET', key, 'queues', encoded)
+  end
+end
 
 -- Expire the deadlines of a worker and its queues, which a backward step of the server's clock has made too distant.
 local function expire_deadlines(worker_id, queue_names)
@@ -98,7 +154,7 @@ function registration.register(worker_id, request)
   end
   -- A stopping worker no longer counts as a consumer of its queues.
   local consumed = info.stopping and {} or info.queues
-  workers.set_queues(worker_id, consumed, info.consumer_priority, info.slots, request.missed_heartbeat)
+  registration.set_queues(worker_id, consumed, info.consumer_priority, info.slots, request.missed_heartbeat)
   local queues_to_unblock = declare_options(worker_id, info, consumed, request.options)
   local standby, preferred = update_standby(worker_id, info, consumed)
   local single_active = release_surplus_locks(worker_id, info.queues, standby)
@@ -108,7 +164,7 @@ function registration.register(worker_id, request)
     digest = request.digest,
     revision = redis.call('MGET', keys.revision)[1],
     -- The reply may be lost, so the worker must ask again until the queues are unblocked.
-    expires_at = #queues_to_unblock > 0 and 0 or clock.now_ms + math.min(MAX_TTL_MS, ttl_ms),
+    expires_at = #queues_to_unblock == 0 and clock.now_ms + math.min(MAX_TTL_MS, ttl_ms) or 0,
     preferred = preferred,
     stale_after_ms = math.floor(info.stale_after * 1000),
     interval_ms = interval_ms,

@@ -26,9 +26,6 @@ local clock = require('clock')
 local commands = require('commands')
 local hooks = require('hooks')
 local jobs = require('jobs')
-local keys = require('keys')
-
-local call = commands.call
 
 local reservations = {}
 
@@ -84,6 +81,11 @@ function reservations.plan_refresh(reservation)
   end
 end
 
+-- Return the units of a limit's rate that a reserved job has used up.
+function reservations.get_cost(reservation, limit_id)
+  return (reservation.costs or {})[limit_id] or 1
+end
+
 -- Return whether a reserved job was acked early.
 function reservations.is_acked(tag)
   return call('HEXISTS', keys.worker((reservations.parse_tag(tag))), tag) == 0
@@ -98,21 +100,18 @@ function reservations.get_job(reservation)
   end
 end
 
--- Delete a reserved job that has ended for good. If its `stats_entry` says that it has succeeded, keep it
--- if the field `keep_succeeded` of its worker is above 0. The caller may pass that field.
+-- End a reserved job for good, and delete it. But if its `stats_entry` says that it has succeeded, and its worker's
+-- field `keep_succeeded` is above 0, return its record, which the caller must pass to finished.add_success().
 function reservations.end_job(reservation, stats_entry, keep_succeeded)
   hooks.notify('on_ended', reservation)
-  local worker_id = not keep_succeeded and reservations.parse_tag(reservation.tag)
-  keep_succeeded = keep_succeeded or call('HGET', keys.worker(worker_id), 'keep_succeeded') or '0'
-  local is_kept = keep_succeeded ~= '0' and stats_entry:find('^%d+ succeeded:')
+  local is_kept = keep_succeeded and keep_succeeded ~= '0' and stats_entry:find('^%d+ succeeded:')
   local job = is_kept
     and not require('ids').parse_broadcast_queue(reservation.queue)
     and reservations.get_job(reservation)
-  if job then
-    require('finished').add_success(job)
-  else
+  if not job then
     jobs.delete(reservation.job)
   end
+  return job
 end
 
 return reservations

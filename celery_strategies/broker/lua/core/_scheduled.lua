@@ -1,9 +1,7 @@
 -- The jobs that wait for their ETA. Their times are on the workers' clocks, which define an ETA in Celery. A step of
 -- the Redis clock does not affect them.
 local budget = require('budget')
-local call = require('commands').call
 local jobs = require('jobs')
-local keys = require('keys')
 
 local scheduled = {}
 

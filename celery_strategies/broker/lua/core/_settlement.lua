@@ -1,11 +1,9 @@
 -- End reservations, and return their jobs to the queue. A script first gives the job its new place or ends it, and
 -- then calls release().
-local call = require('commands').call
 local fair_share = require('fair_share')
 local hooks = require('hooks')
 local ids = require('ids')
 local jobs = require('jobs')
-local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
 local reservations = require('reservations')
@@ -41,13 +39,16 @@ local function release_holds(reservation, started)
     require('locks').clear_active_job(reservation.queue)
   end
   for _, limit_id in ipairs(reservation.limits or {}) do
-    limits.release(limit_id, reservation, not started and ((reservation.costs or {})[limit_id] or 1))
+    limits.release(limit_id, reservation, started)
+    if not started then
+      limits.refund(limit_id, reservations.get_cost(reservation, limit_id))
+    end
   end
 end
 
--- Delete a reservation, and release its limits and its hold on a single-active queue. A job that has
--- not `started` is refunded to its rate limits and to its tenant's share (but see UNSTARTED_JOBS_PER_TURN). A started
--- job is charged for its run time if the queue shares by time.
+-- Delete a reservation, and release its limits and its hold on a single-active queue. A job that has not `started` is
+-- refunded to its rate limits and to its tenant's share (but see UNSTARTED_JOBS_PER_TURN). A started job is charged for
+-- its run time if the queue shares by time.
 function settlement.release(reservation, started)
   local worker_id, slot = reservations.parse_tag(reservation.tag)
   hooks.notify('on_released', reservation)

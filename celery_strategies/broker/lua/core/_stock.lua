@@ -2,9 +2,6 @@
 --
 -- A slot sets a job aside in a millisecond, for its ETA or for Celery's `rate_limit`. One worker of ours would thus
 -- take a whole fleet's backlog. Beside stock workers, ours keep only as many jobs as they would have prefetched.
-local call = require('commands').call
-local keys = require('keys')
-
 local stock = {}
 
 -- Celery's default worker_prefetch_multiplier, as a percentage of the slots.

@@ -1,12 +1,55 @@
 -- The strategies, which decide in what order a fetch tries a worker's queues. strategies.py has their twins.
 --
--- A queue is identified by its position in the rank order, from 1 to `count`. A strategy returns positions, and takes
---   count       the number of queues
---   previous    the position of the queue of the worker's previous job, or 0
---   get_length  a function that returns the length of the queue at a position, or nil if it is certainly empty
---   turns       the positions in the order of _turns.lua, for the strategies that have them
---   count_busy  a function of `turns` that returns by position how busy each queue is, or nil as above
-local strategies = {}
+-- A strategy is a function of one table of facts, and returns queues. A queue is its position in the rank order. Each
+-- fact is computed when a strategy first reads it, by the function of its name in `compute`.
+local commands = require('commands')
+local selection = require('selection')
+
+local by_name = {}
+local compute = {}
+local strategies = { by_name = by_name }
+
+-- Return the queues that have a value, sorted by `sign` times that. The earlier one wins a tie.
+local function sort_by(queues, values, sign)
+  local order, ranks = {}, {}
+  for rank, queue in ipairs(queues) do
+    if values[queue] then
+      order[#order + 1], ranks[queue] = queue, rank
+    end
+  end
+  table.sort(order, function(a, b)
+    if values[a] == values[b] then
+      return ranks[a] < ranks[b]
+    end
+    return sign * values[a] < sign * values[b]
+  end)
+  return order
+end
+
+-- Try the queue with the lowest rank first.
+function by_name.priority(facts)
+  return facts.queues
+end
+
+-- Give each queue a turn.
+function by_name.round_robin(facts)
+  return facts.rotation
+end
+
+-- Try the longest queue first.
+function by_name.max_len(facts)
+  return sort_by(facts.queues, facts.length, -1)
+end
+
+-- Try the shortest queue first.
+function by_name.min_len(facts)
+  return sort_by(facts.queues, facts.length, 1)
+end
+
+-- Try the queue with the fewest running jobs first. Equals take turns.
+function by_name.least_busy(facts)
+  return sort_by(facts.turns, facts.busy, 1)
+end
 
 -- Return all positions, beginning after `offset`. For example, rotate(3, 1) is {2, 3, 1}.
 local function rotate(count, offset)
@@ -17,47 +60,67 @@ local function rotate(count, offset)
   return order
 end
 
--- Return those of some positions that have a value, sorted by `sign` times that. The earlier one wins a tie.
-local function sort_by(positions, get_value, sign)
-  local order, sort_keys, ranks = {}, {}, {}
-  for rank, position in ipairs(positions) do
-    local value = get_value(position)
-    if value then
-      order[#order + 1], sort_keys[position], ranks[position] = position, sign * value, rank
+-- The queues in rank order. _selection.lua describes `fetch`.
+function compute.queues(fetch)
+  return rotate(#fetch.names, 0)
+end
+
+-- The queues, beginning after that of the worker's previous job. If priorities count across queues, their `turns`.
+function compute.rotation(fetch, facts)
+  return fetch.across_queues and facts.turns or rotate(#fetch.names, tonumber(fetch.last_position) or 0)
+end
+
+-- The queues, beginning with the one that has gone longest without a turn: see _turns.lua.
+function compute.turns(fetch)
+  fetch.turns = require('turns').get_order(fetch.stored_turns, #fetch.names)
+  return fetch.turns
+end
+
+-- For each queue that may have jobs, their number in Kombu's lists and the subqueues.
+function compute.length(fetch)
+  local lengths = {}
+  for position, queue in ipairs(fetch.names) do
+    if not selection.is_known_empty(fetch, position) then
+      local has_options = fetch.options[position]
+      local length = math.max(0, tonumber(has_options and call('HGET', keys.state(queue), 'size')) or 0)
+      for i = fetch.first_key[position], fetch.first_key[position + 1] - 1 do
+        length = length + (commands.call_list('LLEN', KEYS[i]) or 0)
+      end
+      if length > 0 or has_options then -- A damaged counter must not hide a queue's jobs.
+        lengths[position] = length
+      end
     end
   end
-  table.sort(order, function(a, b)
-    return sort_keys[a] < sort_keys[b] or sort_keys[a] == sort_keys[b] and ranks[a] < ranks[b]
-  end)
-  return order
+  return lengths
 end
 
--- Try the queue with the lowest rank first.
-function strategies.priority(count)
-  return rotate(count, 0)
+-- For each queue that may have jobs, how busy it is: see _least_busy.lua.
+function compute.busy(fetch, facts)
+  return require('least_busy').count(fetch, facts.turns)
 end
 
--- Give each queue a turn.
-function strategies.round_robin(count, previous, _, turns)
-  return turns or rotate(count, previous)
+local ON_DEMAND = {
+  __index = function(facts, name)
+    facts[name] = compute[name](facts.fetch, facts)
+    return facts[name]
+  end,
+}
+
+-- Return the positions of a fetch's queues in the order of a strategy.
+function strategies.order(name, fetch)
+  return by_name[name](setmetatable({ fetch = fetch }, ON_DEMAND))
 end
 
--- Try the queue with the fewest running jobs first. Equals take turns.
-function strategies.least_busy(_, _, _, turns, count_busy)
-  local counts = count_busy(turns)
-  return sort_by(turns, function(position)
-    return counts[position]
-  end, 1)
-end
-
--- Try the longest queue first.
-function strategies.max_len(count, _, get_length)
-  return sort_by(rotate(count, 0), get_length, -1)
-end
-
--- Try the shortest queue first.
-function strategies.min_len(count, _, get_length)
-  return sort_by(rotate(count, 0), get_length, 1)
+-- Keep the facts that the strategy has read up to date, now that the queue at a position has had a job. Returns a field
+-- and its value, which the caller must store in the worker's hash.
+function strategies.record_start(fetch, position, reservation)
+  if fetch.is_discounted then -- compute.busy() sets that.
+    require('least_busy').record_start(fetch, position, reservation)
+  end
+  if fetch.turns then
+    return 'turns', require('turns').encode(fetch.turns, position)
+  end
+  return 'round_robin', ('%d'):format(position)
 end
 
 return strategies

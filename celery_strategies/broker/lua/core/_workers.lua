@@ -1,9 +1,6 @@
--- The registry of workers, and of the queues that they consume.
+-- Read what heartbeats have stored about the workers. _registration.lua and heartbeat.lua write it.
 local clock = require('clock')
 local commands = require('commands')
-local keys = require('keys')
-
-local call = commands.call
 
 local workers = {}
 
@@ -30,64 +27,6 @@ end
 -- Return whether a worker has sent a recent heartbeat.
 function workers.has_recent_heartbeat(worker_id)
   return workers.is_recent(unpack(call('HMGET', keys.worker(worker_id), 'heartbeat_at', 'interval_ms')))
-end
-
--- Make all workers register again if a consumer of a queue has a lower priority, and so may start or stop standing by.
-local function notify_standby(queue, consumer_priority)
-  if consumer_priority and call('ZCOUNT', keys.consumers(queue), '-inf', '(' .. consumer_priority) > 0 then
-    commands.increment_revision()
-  end
-end
-
--- Remove a worker from the consumers of a queue, and withdraw the options that it has declared.
-local function leave_queue(worker_id, queue)
-  notify_standby(queue, call('ZSCORE', keys.consumers(queue), worker_id))
-  local had_precedence = call('ZREVRANK', keys.declarations(queue), worker_id) == 0
-  call('ZREM', keys.consumers(queue), worker_id)
-  call('ZREM', keys.declarations(queue), worker_id)
-  require('slots').recount(queue)
-  if call('EXISTS', keys.consumers(queue)) == 0 then
-    call('DEL', keys.marker(queue), keys.last_marker(queue))
-    return
-  end
-  -- The worker may have been the one that watched the queue, or that had planned its next promotion.
-  require('queues').set_marker(queue, models.Marker.TIMER)
-  if had_precedence then
-    commands.increment_revision()
-  end
-end
-
--- Register a worker as a consumer of exactly these queues, with its consumer priority and its number of slots. For each
--- new queue, requests a timer review. `missed_heartbeat` says that its heartbeat is late.
-function workers.set_queues(worker_id, queue_names, consumer_priority, slot_count, missed_heartbeat)
-  local key, encoded, consumed = keys.worker(worker_id), cjson.encode(queue_names), {}
-  local is_resized = slot_count and slot_count ~= tonumber(call('HGET', key, 'slots'))
-  if is_resized then
-    call('HSET', key, 'slots', slot_count)
-  end
-  for _, queue in ipairs(queue_names) do
-    consumed[queue] = true
-    local is_new = call('ZADD', keys.consumers(queue), 'CH', consumer_priority, worker_id) == 1
-    if is_new then
-      call('HDEL', keys.state(queue), 'rolled_back')
-      require('queues').request_timer_review(queue)
-    end
-    if is_new or is_resized then
-      require('slots').recount(queue)
-    end
-    if is_new or missed_heartbeat then
-      notify_standby(queue, consumer_priority)
-    end
-  end
-  local previous = call('HGET', key, 'queues')
-  if previous ~= encoded then
-    for _, queue in ipairs(commands.decode(previous, key) or {}) do
-      if not consumed[queue] then
-        leave_queue(worker_id, queue)
-      end
-    end
-    call('HSET', key, 'queues', encoded)
-  end
 end
 
 -- Return a consumer of a queue that has a priority above the given one and a recent heartbeat, or nil.

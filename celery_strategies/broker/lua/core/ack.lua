@@ -11,7 +11,11 @@ local reservation = reservations.find(ARGV[2])
 if not reservation then
   return 0
 end
-reservations.end_job(reservation, ARGV[4])
+local keep_succeeded = call('HGET', keys.worker((reservations.parse_tag(reservation.tag))), 'keep_succeeded')
+local success = reservations.end_job(reservation, ARGV[4], keep_succeeded)
+if success then
+  require('finished').add_success(success)
+end
 settlement.release(reservation, ARGV[3] == '1')
 stats.record(reservation.queue, ARGV[4], reservation.subqueue)
 return 1

@@ -10,11 +10,8 @@
 -- Safe to repeat: the call only overwrites state.
 local clock = require('clock')
 local commands = require('commands')
-local keys = require('keys')
 local layout = require('layout')
 local workers = require('workers')
-
-local call = commands.call
 
 local worker_id, digest, renew_locks, dormant_interval_ms = ARGV[2], ARGV[3], ARGV[4] == '1', tonumber(ARGV[5])
 local encoded_info, task_names, FIRST_OPTIONS_ARGUMENT = ARGV[6], ARGV[7], 8

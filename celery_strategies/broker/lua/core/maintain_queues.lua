@@ -1,57 +1,26 @@
--- Do the periodic work for some queues: drop finished jobs that exceed the retention,
--- and note since when each queue's next job has been the same.
+-- Do the periodic work for some queues: drop finished jobs that exceed the retention, and note since when each queue's
+-- next job has been the same.
 -- ARGV: prefix, then for each queue: name, priorities (digits)
 -- Returns: for each queue that is done, in order, for how many milliseconds its next job has not changed. The first
 --   queue whose finished jobs could not be trimmed completely, and those after it, are missing.
 -- Safe to repeat: the call only records the current state.
+local backlog = require('backlog')
 local budget = require('budget')
 local clock = require('clock')
-local commands = require('commands')
-local fair_share = require('fair_share')
 local finished = require('finished')
 local hooks = require('hooks')
-local ids = require('ids')
-local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
 local retention = require('retention')
-
-local call = commands.call
 
 -- How many queues of any worker a call checks for old finished jobs, since a queue may have no worker left.
 local SAMPLED_QUEUES = 5
 -- How many ended pauses a call removes.
 local MAX_EXPIRED = 100
 
--- Return the next message of the tenant whose turn it is in a priority, or nil.
-local function peek_subqueues(queue, priority)
-  local turn = fair_share.peek(queue, priority)
-  local ref = turn and call('ZRANGE', keys.jobs(queue, priority, turn.tenant), '0', '0')[1]
-  return ref and call('HGET', keys.messages, ref)
-end
-
--- Return the message that a free slot would probably fetch next, or nil if the queue is empty, paused or at its limit.
-local function peek(queue, priorities)
-  local lists = {}
-  for priority in priorities:gmatch('%d') do
-    table.insert(lists, keys.kombu_list(queue, priority))
-    table.insert(lists, keys.subqueues(queue, priority))
-  end
-  if call('EXISTS', unpack(lists)) == 0 or not limits.get_state(ids.queue_limit(queue)).has_capacity then
-    return nil
-  end
-  for priority in priorities:gmatch('%d') do
-    local message = peek_subqueues(queue, priority)
-      or commands.call_list('LINDEX', keys.kombu_list(queue, priority), -1)
-    if message then
-      return message
-    end
-  end
-end
-
 -- Record a queue's next job, and return for how many milliseconds it has been the next.
 local function observe_next_job(queue, priorities)
-  local state, message = keys.state(queue), peek(queue, priorities)
+  local state, message = keys.state(queue), backlog.peek(queue, priorities)
   if not message then
     call('HDEL', state, 'next_job', 'next_job_since')
     return 0

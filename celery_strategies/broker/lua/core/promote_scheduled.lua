@@ -2,9 +2,6 @@
 -- ARGV: prefix, the worker's time (Unix ms), worker id (optional), queue, ...
 -- Returns: {milliseconds until the worker must call again, or nil if nothing is scheduled; 1 if the outbox has jobs}
 -- Safe to repeat: each call promotes the next batch.
-local call = require('commands').call
-local keys = require('keys')
-
 -- Queues are checked in groups of this size, because most have nothing scheduled.
 local GROUP_SIZE = 16
 
@@ -52,16 +49,19 @@ local remaining = 100
 local function promote_jobs(queue)
   local count, next_due_ms = scheduled.drain(queue, worker_time_ms, remaining, classifier.enqueue_due)
   remaining = remaining - count
-  return next_due_ms and next_due_ms - worker_time_ms or count > 0 and 0 or RECHECK_MS
+  if next_due_ms then
+    return next_due_ms - worker_time_ms
+  end
+  return count == 0 and RECHECK_MS or 0 -- The batch or the byte budget has run out.
 end
 
 -- Re-evaluate the next batch of a queue's timers if queues.request_timer_review() has asked for that. Drops each rule
 -- whose author has left and, after a clock step, each retry delay. The slot that fetches the job then stores the
--- current value. Returns false, or if more batches remain, a truthy value (the cursor when `remaining` is used up).
+-- current value. Returns whether more batches remain.
 local function review_timers(queue)
   local cursor, clock_stepped = unpack(call('HMGET', keys.state(queue), 'review_cursor', 'review_clock'))
   if not cursor or remaining <= 0 then
-    return cursor
+    return cursor ~= false
   end
   local next_cursor, entries = unpack(call('ZSCAN', keys.timers(queue), cursor:match('^%d+$') or 0, 'COUNT', 50))
   for i = 1, #entries, 2 do
@@ -92,7 +92,10 @@ local function fire_timers(queue)
   end
   local is_reviewing = review_timers(queue)
   limits.unblock_changed()
-  return is_reviewing and 0 or (call('ZRANGE', key, 0, 0, 'WITHSCORES')[2] or math.huge) - clock.now_ms
+  if is_reviewing then
+    return 0
+  end
+  return (call('ZRANGE', key, 0, 0, 'WITHSCORES')[2] or math.huge) - clock.now_ms
 end
 
 -- Return when this worker must call for a queue whose next job or timer is due in `delay_ms`. The first worker to plan
@@ -122,5 +125,5 @@ for _, queue in ipairs(candidates) do
     delay_ms = math.min(delay_ms, plan_call(queue, math.min(timer_delay_ms, promote_jobs(queue))))
   end
 end
-delay_ms = remaining <= 0 and 0 or delay_ms
+delay_ms = remaining > 0 and delay_ms or 0
 return { delay_ms < math.huge and math.max(0, math.ceil(delay_ms)), call('EXISTS', keys.outbox) }

@@ -7,9 +7,6 @@
 local budget = require('budget')
 local commands = require('commands')
 local jobs = require('jobs')
-local keys = require('keys')
-
-local call = commands.call
 
 local NEWEST = 20
 

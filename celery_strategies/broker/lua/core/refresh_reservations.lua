@@ -3,10 +3,8 @@
 -- ARGV: prefix, worker id, cursor (0 at first)
 -- Returns: {the next cursor, which is 0 after the last batch; the number of corrections to the running jobs}
 -- Safe to repeat: the result depends only on the reservations and the time.
-local call = require('commands').call
 local clock = require('clock')
 local ids = require('ids')
-local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
 local reservations = require('reservations')
@@ -34,7 +32,7 @@ local function refresh_limits(reservation)
     if clock.now_ms < ((reservation.limit_expiry or {})[limit_id] or math.huge) then
       limit_ids[#limit_ids + 1] = limit_id
     else
-      limits.release(limit_id, reservation)
+      limits.release(limit_id, reservation, true)
       is_changed, corrections = true, corrections + 1
     end
   end

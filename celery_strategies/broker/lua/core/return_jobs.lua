@@ -2,9 +2,7 @@
 -- ARGV: prefix, then for each job: reference, the digest of its record, its message with the record's changes
 -- Returns: nil
 -- Safe to repeat: the second call finds the jobs gone.
-local call = require('commands').call
 local jobs = require('jobs')
-local keys = require('keys')
 local subqueues = require('subqueues')
 
 for i = 2, #ARGV, 3 do

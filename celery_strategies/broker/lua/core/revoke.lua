@@ -3,10 +3,8 @@
 -- ARGV: prefix, time to live (seconds), the most ids to keep, 1 to renew an earlier revoke of an id, task id, ...
 -- Returns: nil
 -- Safe to repeat: the call only overwrites state.
-local call = require('commands').call
 local clock = require('clock')
 local jobs = require('jobs')
-local keys = require('keys')
 local memory = require('memory')
 
 -- A small server keeps fewer ids. Running workers still know the others, as in Celery.

@@ -2,7 +2,6 @@
 -- ARGV: prefix, then for each queue: name, marker (Marker in `models`)
 -- Returns: nil
 -- Safe to repeat: a marker is only a hint.
-local keys = require('keys')
 local queues = require('queues')
 
 for i = 2, #ARGV, 2 do

@@ -10,11 +10,9 @@
 -- Safe to repeat: call it until it returns nil.
 local backlog = require('backlog')
 local budget = require('budget')
-local call = require('commands').call
 local clock = require('clock')
 local failed_jobs = require('failed_jobs')
 local ids = require('ids')
-local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
 local reservations = require('reservations')
@@ -41,11 +39,11 @@ local may_return = only_if_stale and grace_ms > 0 and call('HEXISTS', worker_key
 local function get_stage(reservation)
   if not known_stages then
     return models.JobStage.STARTED
+  elseif known_stages[reservation.tag] then
+    return known_stages[reservation.tag]
   end
-  -- The report has each slot's last job. Another one is either newer, or else acked and older.
-  return known_stages[reservation.tag]
-    or reservations.is_acked(reservation.tag) and models.JobStage.FINISHED
-    or models.JobStage.NOT_STARTED
+  -- The report has each slot's last job. Another one is either acked and older, or else newer.
+  return reservations.is_acked(reservation.tag) and models.JobStage.FINISHED or models.JobStage.NOT_STARTED
 end
 
 -- Each job goes to the front, so requeuing the newest first preserves their order.
@@ -104,7 +102,7 @@ local settled, requeued, failed, detached = 0, 0, 0, #found - #held
 -- End a reservation, and requeue its job or keep it as failed. `job` is false if there is nothing to keep.
 local function settle(reservation, job, stage)
   if not job then
-    reservations.end_job(reservation, '')
+    reservations.end_job(reservation)
   else
     job.redelivered_at = stage == models.JobStage.STARTED and clock.now_ms or job.redelivered_at
     local reason = stage == models.JobStage.STARTED and get_failure_reason(reservation, job)
@@ -157,7 +155,7 @@ end
 -- Unblocking the waiters of released limits writes to their queues, so it precedes the deletion.
 limits.unblock_changed()
 if settled == #held and not given_tags and delete_broadcast_queue() then
-  workers.set_queues(worker_id, {})
+  require('registration').set_queues(worker_id, {})
   if detached > 0 then
     mark_missing()
   else

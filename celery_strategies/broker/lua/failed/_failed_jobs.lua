@@ -4,13 +4,11 @@
 --   redacted  true if it was kept only for that, without its arguments
 --   attempts  how often a slot has claimed it for Celery's failure path
 local budget = require('budget')
-local call = require('commands').call
 local clock = require('clock')
 local finished = require('finished')
 local hooks = require('hooks')
 local ids = require('ids')
 local jobs = require('jobs')
-local keys = require('keys')
 local messages = require('messages')
 local reservations = require('reservations')
 local stats = require('stats')
@@ -18,6 +16,9 @@ local subqueues = require_lazily('subqueues')
 local workers = require('workers')
 
 local failed_jobs = {}
+
+-- The lowest integer that a score can hold exactly. Adding a time in microseconds leaves it in the past on any clock.
+local LONG_AGO = -2 ^ 53
 
 -- Return the record of a failed job, or nil if the reference is that of no such job.
 function failed_jobs.get(ref)
@@ -94,8 +95,8 @@ function failed_jobs.add(reservation, job, failure, stats_entry)
   if failure.cause == models.FailureCause.REPORTED then
     failed_jobs.keep(job, true)
   else
-    -- The score is when the job may be claimed. This one has passed on any clock, and keeps the order of the failures.
-    call('ZADD', keys.unreported(queue), clock.now_us - 2 ^ 53, job.ref)
+    -- The score is when the job may be claimed, which is at once. The current time keeps the order of the failures.
+    call('ZADD', keys.unreported(queue), LONG_AGO + clock.now_us, job.ref)
     finished.trim(queue)
   end
 end

@@ -4,14 +4,11 @@ local commands = require('commands')
 local hooks = require('hooks')
 local ids = require('ids')
 local jobs = require('jobs')
-local keys = require('keys')
 local messages = require('messages')
 local reservations = require('reservations')
 local retention = require('retention')
 local subqueues = require_lazily('subqueues')
 local workers = require('workers')
-
-local call = commands.call
 
 local finished = {}
 

@@ -13,10 +13,8 @@
 --
 -- A queue's state hash has the payload bytes of each kind. For each kind, one sorted set has the estimated memory of
 -- each queue, and under the member TOTAL their sum, negated so that it sorts first.
-local call = require('commands').call
 local clock = require('clock')
 local jobs = require('jobs')
-local keys = require('keys')
 local memory = require('memory')
 
 -- In the order in which they are dropped.

@@ -4,8 +4,6 @@
 -- ARGV: prefix, delivery tag, max deliveries
 -- Returns: 1 if the job may start; 0 if it must be postponed, or the reservation had ended
 -- Safe to repeat: a job that was admitted is admitted again.
-local call = require('commands').call
-local keys = require('keys')
 local reservations = require('reservations')
 
 local reservation, max_deliveries = reservations.find(ARGV[2]), tonumber(ARGV[3])

@@ -3,11 +3,9 @@
 -- ARGV: prefix, the worker's time (Unix ms), duration of the first claim (ms), queue, ...
 -- Returns: {reference, record, message, the Redis time (Unix ms)}, or nil if no failed job can be claimed
 -- Safe to repeat: a claim whose reply is lost expires.
-local call = require('commands').call
 local clock = require('clock')
 local failed_jobs = require('failed_jobs')
 local jobs = require('jobs')
-local keys = require('keys')
 
 local now, claim_ms = tonumber(ARGV[2]), tonumber(ARGV[3])
 local MAX_ATTEMPTS, BATCH_SIZE = 10, 100

@@ -2,10 +2,8 @@
 -- ARGV: prefix, reference, the delivery tag of the failure, what becomes of the job (Disposal in `models`)
 -- Returns: nil
 -- Safe to repeat: the second call changes nothing.
-local call = require('commands').call
 local failed_jobs = require('failed_jobs')
 local finished = require('finished')
-local keys = require('keys')
 
 local job = failed_jobs.get(ARGV[2])
 if not job or job.tag ~= ARGV[3] then

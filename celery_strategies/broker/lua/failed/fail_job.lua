@@ -22,7 +22,7 @@ if job then
   failure.redacted = not may_keep or nil
   failed_jobs.add(reservation, job, failure, ARGV[8])
 else
-  reservations.end_job(reservation, '')
+  reservations.end_job(reservation)
   stats.record(reservation.queue, ARGV[8], reservation.subqueue)
 end
 settlement.release(reservation, started)

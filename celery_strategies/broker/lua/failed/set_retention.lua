@@ -2,7 +2,4 @@
 -- ARGV: prefix, jobs, bytes (optional), age (seconds)
 -- Returns: nil
 -- Safe to repeat: the call only overwrites state.
-local call = require('commands').call
-local keys = require('keys')
-
 call('HSET', keys.retention, 'max_jobs', ARGV[2], 'max_bytes', ARGV[3], 'max_age', ARGV[4])

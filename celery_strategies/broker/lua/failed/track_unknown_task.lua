@@ -2,10 +2,8 @@
 -- ARGV: prefix, delivery tag, task name (as a JSON string), grace period (ms)
 -- Returns: the milliseconds waited so far, or nil if the grace period is over and no worker of the queue knows the task
 -- Safe to repeat: the call only records the time.
-local call = require('commands').call
 local clock = require('clock')
 local jobs = require('jobs')
-local keys = require('keys')
 local reservations = require('reservations')
 
 local reservation, quoted_name, grace_ms = reservations.find(ARGV[2]), ARGV[3], tonumber(ARGV[4])
@@ -17,7 +15,8 @@ if not job then
   return 0
 end
 
--- Return whether any of up to MAX_SAMPLED_WORKERS random consumers of the queue has the task.
+-- Return whether any of up to MAX_SAMPLED_WORKERS random consumers of the queue has the task. Each has a JSON array of
+-- names. It is searched as text, because decoding so many would block Redis for milliseconds for each job.
 local function is_known_to_any_worker()
   for _, worker_id in ipairs(call('ZRANDMEMBER', keys.consumers(job.queue), MAX_SAMPLED_WORKERS) or {}) do
     if (call('HGET', keys.worker(worker_id), 'tasks') or ''):find(quoted_name, 1, true) then

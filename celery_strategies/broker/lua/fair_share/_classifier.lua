@@ -5,12 +5,9 @@ local commands = require('commands')
 local fair_share = require('fair_share')
 local ids = require('ids')
 local jobs = require('jobs')
-local keys = require('keys')
 local messages = require('messages')
 local queues = require('queues')
 local subqueues = require('subqueues')
-
-local call = commands.call
 
 local classifier = {}
 

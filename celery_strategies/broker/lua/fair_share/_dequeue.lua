@@ -1,17 +1,13 @@
 -- Take the next job from a queue that has options: tenants, limits, a pause or a single active consumer.
--- Requires `classifier` and `locks` only when the queue needs them, because a script loads its modules in every call.
 local clock = require('clock')
 local commands = require('commands')
 local fair_share = require('fair_share')
 local ids = require('ids')
-local keys = require('keys')
 local limits = require_lazily('limits')
 local queues = require('queues')
 local reservations = require('reservations')
 local subqueues = require('subqueues')
 local wait_lists = require_lazily('wait_lists')
-
-local call = commands.call
 
 local dequeue = {}
 
@@ -37,8 +33,10 @@ end
 -- due ones.
 local function select_subqueue(queue, priority, tenant, options)
   local unblocked = call('ZRANGE', keys.unblocked(queue, priority, tenant), '0', '0')[1]
-  local due_first = unblocked and subqueues.has_due(queue, priority, tenant) and not queues.keeps_order(options, tenant)
-  return not due_first and unblocked or tenant, unblocked
+  if not unblocked or subqueues.has_due(queue, priority, tenant) and not queues.keeps_order(options, tenant) then
+    return tenant, unblocked
+  end
+  return unblocked, unblocked
 end
 
 -- Return the states of limits by id if all have capacity. Otherwise return nil and the id of the first that has none.
@@ -53,23 +51,20 @@ local function check_limits(queue, limit_ids, options)
   return states
 end
 
--- Make fetches skip a subqueue, and put it on the wait list of an exhausted limit. On its own task limit's list, it
--- regains its position, and on its tenant's it precedes the main subqueue. A throttled subqueue leaves its tenant's
--- unblocked set, and its task limit is marked as changed; for a main subqueue, the tenant becomes BLOCKED.
+-- Make fetches skip a subqueue, and put it on the wait list of an exhausted limit.
 local function block(queue, priority, subqueue, limit_id)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
-  if limit_id == throttled_by then
+  if not throttled_by then
+    wait_lists.add(limit_id, queue, priority, subqueue, clock.precise_ms)
+    return fair_share.block(queue, priority, tenant)
+  elseif limit_id == throttled_by then
     wait_lists.put_back(queue, priority, subqueue)
-  else
-    wait_lists.add(limit_id, queue, priority, subqueue, clock.precise_ms - (throttled_by and clock.DAY_MS or 0))
+  else -- It waits for its tenant's limit, before the tenant's main subqueue.
+    wait_lists.add(limit_id, queue, priority, subqueue, clock.precise_ms - clock.DAY_MS)
   end
-  if throttled_by then
-    call('ZREM', keys.unblocked(queue, priority, tenant), subqueue)
-    wait_lists.end_head_start(throttled_by)
-    limits.mark_changed(throttled_by)
-  else
-    fair_share.block(queue, priority, tenant)
-  end
+  call('ZREM', keys.unblocked(queue, priority, tenant), subqueue)
+  wait_lists.end_head_start(throttled_by)
+  limits.mark_changed(throttled_by)
 end
 
 -- Pop a subqueue's next job and charge its tenant's turn. With a `tag`, the job adds to the tenant's load. Returns the
@@ -205,7 +200,7 @@ local function classify_new(queue, priorities, lists, options, count)
       if length > remaining then
         -- Records take memory, so a full Redis first runs the jobs that have one.
         local must_wait = fair_share.has_eligible(queue, priority) and require('memory').is_full()
-        batch_size = must_wait and 0 or MIN_CLASSIFIED
+        batch_size = not must_wait and MIN_CLASSIFIED or 0
       end
       local moved = classifier.classify(queue, priority, options, batch_size)
       remaining, count = math.max(MIN_CLASSIFIED, remaining - moved), count - 1
@@ -219,9 +214,9 @@ local function classify_new(queue, priorities, lists, options, count)
 end
 
 -- Pop a queue's next job and acquire its limits. `priorities` is a string of digits, and `lists` has Kombu's list for
--- each. Returns what pop_queue() in fetch.lua does. The caller stores the reservation, and acquires the lock if there
--- is a fencing token. On the way, this may classify new messages, block the queue or its subqueues, and drop unused
--- empty options. It sets `this_call.has_given_up` if it leaves a priority before it has tried all of its tenants.
+-- each. Returns what pop_queue() in _selection.lua does. The caller stores the reservation, and acquires the lock if
+-- there is a fencing token. On the way, this may classify new messages, block the queue or its subqueues, and drop
+-- unused empty options. It sets `this_call.has_given_up` if it leaves a priority before it has tried all its tenants.
 function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
   local fencing_token = options.single_active and require('locks').check(queue, worker_id)
   if options.single_active and not fencing_token then

@@ -8,7 +8,7 @@
 -- tenant, even after starting one more job, would have no higher load. At equal weights, 2 running jobs wait for 1. At
 -- weights 3 and 1, 3 running jobs wait for 0, but 2 do not.
 --
--- When sharing by time, recent usage counts too. A tenant that returns continues from its last turn, but from no
+-- When sharing by time, recent run time counts too. A tenant that returns continues from its last turn, but from no
 -- earlier than its credit before the virtual time. So a quiet tenant goes before those that have had their turns.
 --
 -- A priority's index lists its subqueues, and the score of a tenant's main subqueue is one of these:
@@ -17,10 +17,8 @@
 --   BLOCKED          if it must wait for a limit. Throttled subqueues always have this score.
 -- So a fetch compares the first of the index with the first few of `loads`, however many tenants there are.
 -- simulation/fair_share.py is the twin of this module.
-local call = require('commands').call
 local clock = require('clock')
 local ids = require('ids')
-local keys = require('keys')
 local reservations = require('reservations')
 local running = require('running')
 
@@ -76,13 +74,13 @@ local function get_state(queue, priority, tenant, known_header)
   local key = keys.state(queue)
   local stored =
     call('HMGET', key, field, header_field, override_field, time_field, 'priorities', 'share_by_time', lagging)
-  local header, override = tonumber(stored[2]), tonumber(stored[3])
+  local override, header = tonumber(stored[3]) and stored[3], tonumber(stored[2]) and stored[2]
   return {
     queue = queue,
     priority = priority,
     tenant = tenant,
-    weight = override and stored[3] or header and stored[2] or known_header and '' .. known_header or '1',
-    header = header,
+    weight = '' .. (override or header or known_header or '1'),
+    header = tonumber(stored[2]),
     entry = stored[1],
     field = field,
     virtual_time = tonumber(stored[4]) or 0,
@@ -96,11 +94,11 @@ end
 --   tenant_mean, queue_mean  moving averages of the run time (ms)
 --   mean_stride              that of the strides of all tenants
 --   last_turn, field         the finish time of the tenant's last job, and the field that holds it
-local function get_usage(state)
-  if not state.usage then
+local function get_run_times(state)
+  if not state.run_times then
     local field = state.tenant .. constants.ID_SEPARATOR .. state.priority
     local stored = call('HMGET', keys.run_times(state.queue), state.tenant, ids.ALL_TENANTS, MEAN_STRIDE, field)
-    state.usage = {
+    state.run_times = {
       tenant_mean = tonumber(stored[1]),
       queue_mean = tonumber(stored[2]),
       mean_stride = tonumber(stored[3]),
@@ -108,11 +106,11 @@ local function get_usage(state)
       field = field,
     }
   end
-  return state.usage
+  return state.run_times
 end
 
 -- Store fields and values in `run_times`. If the hash is full, random tenants are forgotten and so count as quiet.
-function fair_share.save_usage(queue, ...)
+function fair_share.save_run_times(queue, ...)
   local key = keys.run_times(queue)
   local added = call('HSET', key, ...)
   if added > 0 then
@@ -123,17 +121,17 @@ function fair_share.save_usage(queue, ...)
   end
 end
 
--- Return the virtual time of some average jobs of a queue that shares by time. For any other queue, that is 0.
+-- Return the virtual time that a number of average `jobs` take, or 0 if the queue does not share by time.
 local function get_span(state, jobs)
-  return state.share_by_time and TIE_RANGE * math.ceil(jobs * (get_usage(state).mean_stride or 0) / TIE_RANGE) or 0
+  return state.share_by_time and TIE_RANGE * math.ceil(jobs * (get_run_times(state).mean_stride or 0) / TIE_RANGE) or 0
 end
 
 -- Return a tenant's stride. When sharing by time, that is for `run_time_ms`, which defaults to the tenant's mean.
 local function compute_stride(state, run_time_ms)
   local size = 1
   if state.share_by_time then
-    local usage = get_usage(state)
-    size = (run_time_ms or usage.tenant_mean or usage.queue_mean or constants.DEFAULT_RUN_TIME_MS) / 1000
+    local times = get_run_times(state)
+    size = (run_time_ms or times.tenant_mean or times.queue_mean or constants.DEFAULT_RUN_TIME_MS) / 1000
   end
   return TIE_RANGE * math.max(1, math.floor(constants.TURN_UNITS * size / state.weight + 0.5))
 end
@@ -351,7 +349,8 @@ function fair_share.take_turn(queue, priority)
   -- tenant that fills the slots that the others leave idle is always far over its share.
   local tag = call('HGET', keys.state(queue), out_of_turn_field(state.tenant))
   local runs_another = tag and reservations.find(tag)
-  return state.finish_time and is_unblocked and not runs_another and state or turn
+  local may_start = state.finish_time and is_unblocked and not runs_another
+  return may_start and state or turn
 end
 
 -- Return a subqueue's score in the index as a string, or false if it is not listed.
@@ -363,23 +362,24 @@ end
 -- tenant is quiet: it runs nothing, and has all of its credit. See activate().
 local function get_first_finish_time(state, count)
   local tie_breaker = math.min(call('ZCARD', keys.subqueues(state.queue, state.priority)), TIE_RANGE - 1)
-  local latest, last_turn = state.virtual_time - TIE_RANGE, state.share_by_time and get_usage(state).last_turn or 0
+  local latest, times = state.virtual_time - TIE_RANGE, state.share_by_time and get_run_times(state) or {}
   -- Until a job has ended, there is no mean. A credit of one stride keeps a new tenant ahead of those already served.
-  local is_cold = state.share_by_time and not get_usage(state).queue_mean
+  local is_cold = state.share_by_time and not times.queue_mean
   local earliest = math.max(0, latest - (is_cold and compute_stride(state) or get_span(state, constants.CREDIT_JOBS)))
-  local start = math.max(earliest, math.min(latest, last_turn))
+  local start = math.max(earliest, math.min(latest, times.last_turn or 0))
   -- The mean of a tenant without a running job may be that of one long job, days ago.
-  local usage = state.share_by_time and count == 0 and get_usage(state) or {}
-  local run_time_ms = usage.queue_mean
-    and math.min(usage.tenant_mean or usage.queue_mean, constants.MAX_FIRST_ESTIMATE * usage.queue_mean)
+  local run_time_ms = count == 0
+    and times.queue_mean
+    and math.min(times.tenant_mean or times.queue_mean, constants.MAX_FIRST_ESTIMATE * times.queue_mean)
   return start + compute_stride(state, run_time_ms) + tie_breaker, count == 0 and start == earliest
 end
 
--- Return a quiet tenant's finish time, moved behind any equal tenant that still waits. The credit follows the queue's
--- mean, so a later one could have more. Tenants are equal if their weights are, and their means lie between the same
--- powers of two. The hash `run_times` has the last finish time that each such class was given.
+-- Return a quiet tenant's finish time, moved behind any similar tenant that has arrived earlier and still waits.
+-- Otherwise it could overtake that one, because the credit changes with the queue's mean run time.
+-- Tenants are similar if they have the same weight, and their mean run times lie between the same powers of two. The
+-- hash `run_times` has the last finish time that each such class was given.
 local function keep_arrival_order(state, finish_time)
-  local mean = state.share_by_time and get_usage(state).tenant_mean
+  local mean = state.share_by_time and get_run_times(state).tenant_mean
   local exponent = mean and select(2, math.frexp(mean)) or ''
   local field = table.concat({ ids.ALL_TENANTS, state.priority, state.weight, exponent }, ' ')
   local last = tonumber(call('HGET', keys.run_times(state.queue), field)) or 0
@@ -388,14 +388,13 @@ local function keep_arrival_order(state, finish_time)
     local ahead = call('ZREVRANGEBYSCORE', index, last, finish_time, 'WITHSCORES', 'LIMIT', '0', '1')[2]
     finish_time = ahead and ahead + 1 or finish_time
   end
-  fair_share.save_usage(state.queue, field, finish_time)
+  fair_share.save_run_times(state.queue, field, finish_time)
   return finish_time
 end
 
--- Make a tenant eligible, one stride after the current virtual time, less its credit. The tenant thus waits for no
--- other's backlog. It wins ties with tenants already served; new ones tie in arrival order. Overwrites any
--- score, so the caller must check that the tenant is new or blocked. Marks the queue as activated.
--- With `resume`, a tenant that remove() has set aside keeps its turn, but has saved up no more while it waited.
+-- Make a new or blocked tenant eligible, and mark the queue as activated. The tenant's turn is one stride after the
+-- virtual time, less its credit, so it waits for no other's backlog. It wins a tie with a tenant that was served.
+-- With `resume`, a tenant that remove() has set aside gets its old turn back. The wait earns it no extra turns.
 function fair_share.activate(queue, priority, tenant, resume)
   local state = get_state(queue, priority, tenant)
   if state.entry then -- The index was deleted from outside.
@@ -448,7 +447,7 @@ local function unlist(state, has_throttled)
   end
 end
 
--- Do what unlist() does, given a tenant's name.
+-- Like unlist(), given a tenant's name.
 function fair_share.remove(queue, priority, tenant, has_throttled)
   unlist(get_state(queue, priority, tenant), has_throttled)
 end
@@ -477,7 +476,7 @@ function fair_share.charge(turn, tag, is_last)
     finish_time = math.max(finish_time, earliest + finish_time % TIE_RANGE)
   end
   if turn.share_by_time then
-    fair_share.save_usage(queue, get_usage(turn).field, finish_time - finish_time % TIE_RANGE)
+    fair_share.save_run_times(queue, get_run_times(turn).field, finish_time - finish_time % TIE_RANGE)
   end
   if is_last then
     unlist(turn)
@@ -519,16 +518,16 @@ end
 
 -- Add a finished job to the moving averages. Returns by how much its stride exceeds the estimate of its fetch.
 local function record_run_time(state, reservation)
-  local usage, run_time_ms = get_usage(state), get_run_time_ms(reservation)
+  local times, run_time_ms = get_run_times(state), get_run_time_ms(reservation)
   local stride = compute_stride(state, run_time_ms)
-  local tenant_mean, queue_mean = smooth(usage.tenant_mean, run_time_ms), smooth(usage.queue_mean, run_time_ms)
+  local tenant_mean, queue_mean = smooth(times.tenant_mean, run_time_ms), smooth(times.queue_mean, run_time_ms)
   local delta = reservation.share_by_time and reservation.stride and stride - reservation.stride or 0
-  local mean_stride, last_turn = smooth(usage.mean_stride, stride), (usage.last_turn or 0) + delta
+  local mean_stride, last_turn = smooth(times.mean_stride, stride), (times.last_turn or 0) + delta
   local means = { state.tenant, tenant_mean, ids.ALL_TENANTS, queue_mean, MEAN_STRIDE, mean_stride }
   -- For _least_busy.lua. After one long job, the mean alone would stay high for dozens of short ones.
   local recent = math.min(run_time_ms, queue_mean)
   local fields = { constants.RECENT_FIELD, recent, constants.BORROWED_FIELD, '0', unpack(means) }
-  fair_share.save_usage(state.queue, usage.field, last_turn, unpack(fields))
+  fair_share.save_run_times(state.queue, times.field, last_turn, unpack(fields))
   return delta
 end
 

@@ -10,19 +10,19 @@
 --
 -- A job that starts because of the demand *borrows* its slot. For jobs without a tenant, the demand has the slots that
 -- they have borrowed since a job of the queue last ended, in place of all their running jobs.
-local call = require('commands').call
 local clock = require('clock')
-local fair_share = require('fair_share')
 local ids = require('ids')
-local keys = require('keys')
+local reservations = require('reservations')
+local running = require('running')
+local selection = require('selection')
 
 local least_busy = {}
 
 -- Return the running jobs of a turn's tenant, or 0 if the worker of a delivery tag has several slots and runs none of
 -- them. The queue's other workers may be stuck in those jobs.
 local function count_own(turn, tag)
-  local limit_id, worker_id = ids.tenant_limit(turn.queue, turn.tenant), require('reservations').parse_tag(tag)
-  local is_elsewhere = turn.count > 0 and require('running').count_tenant(limit_id, turn.tenant, worker_id) == 0
+  local limit_id, worker_id = ids.tenant_limit(turn.queue, turn.tenant), reservations.parse_tag(tag)
+  local is_elsewhere = turn.count > 0 and running.count_tenant(limit_id, turn.tenant, worker_id) == 0
   if is_elsewhere and tonumber(call('HGET', keys.worker(worker_id), 'slots') or 0) > 1 then
     return 0
   end
@@ -30,33 +30,73 @@ local function count_own(turn, tag)
 end
 
 -- Return the `count` of a queue's running jobs, or its demand if that is lower and the queue has started nothing for
--- `min_gap_ms`. `priorities` is a string of digits, and `reservation` is as for dequeue.peek().
+-- `min_gap_ms`, if that is given. `priorities` is a string of digits, and `reservation` is as for dequeue.peek().
 function least_busy.discount(count, queue, priorities, reservation, min_gap_ms)
   local key = keys.run_times(queue)
   local recent, started_at, borrowed =
     unpack(call('HMGET', key, constants.RECENT_FIELD, constants.STARTED_AT_FIELD, constants.BORROWED_FIELD))
   local gap_ms = math.max(1, math.abs(clock.now_ms - (started_at or 0)))
   recent = recent or constants.DEFAULT_RUN_TIME_MS
-  if gap_ms < min_gap_ms or recent / gap_ms >= count then
+  if gap_ms < (min_gap_ms or 0) or recent / gap_ms >= count then
     return count
   end
   for priority in priorities:gmatch('%d') do
     local turn = require('dequeue').peek(reservation, queue, priority)
     if turn then
       local tenant = turn == true and ids.NO_TENANT or turn.tenant
-      local own = tenant == ids.NO_TENANT and (borrowed or 0) or count_own(turn, reservation.tag)
+      local own = borrowed or 0
+      if tenant ~= ids.NO_TENANT then
+        own = count_own(turn, reservation.tag)
+      end
       return math.min(count, own + math.floor(math.max(recent, call('HGET', key, tenant) or 0) / gap_ms))
     end
   end
   return count
 end
 
--- Note that a worker with several queues has reserved a job, and have fair_share.end_job() record its run time.
-function least_busy.record_start(reservation, is_borrowed)
-  reservation.is_timed, reservation.is_borrowed = true, is_borrowed or nil
-  fair_share.save_usage(reservation.queue, constants.STARTED_AT_FIELD, clock.now_ms)
-  if is_borrowed and ids.parse_subqueue(reservation.subqueue) == ids.NO_TENANT then
-    call('HINCRBY', keys.run_times(reservation.queue), constants.BORROWED_FIELD, '1')
+-- Return by position how busy each queue of a fetch is, unless it is known to be empty. A queue's demand counts only if
+-- a less busy queue has had a turn since its own, or if it had borrowed this slot. `fetch.is_discounted` then says by
+-- position whether the demand was lower.
+function least_busy.count(fetch, turns)
+  local counts, lowest, previous = {}, math.huge, fetch.previous
+  fetch.is_discounted = {}
+  for turn = #turns, 1, -1 do
+    local position, queue = turns[turn], fetch.names[turns[turn]]
+    if not selection.is_known_empty(fetch, position) then
+      local count = #turns > 1 and running.count_queue(queue) or 0
+      local had_slot = previous and previous.is_borrowed and previous.queue == queue
+      counts[position] = count
+      if (count > lowest or had_slot) and not (fetch.standby and fetch.standby.queues[queue]) then
+        local free_slot = { tag = reservations.build_tag(fetch.worker_id, fetch.slot) }
+        local min_gap_ms = not had_slot and constants.BORROW_GAP_MS
+        counts[position] = least_busy.discount(count, queue, fetch.priorities[position], free_slot, min_gap_ms)
+        fetch.is_discounted[position] = counts[position] < count
+      end
+      lowest = math.min(lowest, counts[position])
+    end
+  end
+  return counts
+end
+
+-- Count a reserved job toward its queue's running jobs, unless fair share has done so. If the worker has several
+-- queues, also note the start, and have fair_share.end_job() record the job's run time.
+function least_busy.record_start(fetch, position, reservation)
+  local queue, tenant = reservation.queue, ids.parse_subqueue(reservation.subqueue)
+  local limit_id = ids.tenant_limit(queue, tenant)
+  reservation.limits = reservation.limits or {}
+  if reservation.limits[1] ~= limit_id and running.add(limit_id, tenant, reservation.tag) then
+    table.insert(reservation.limits, 1, limit_id)
+    if fetch.options[position] then
+      require('fair_share').update_load(queue, tenant)
+    end
+  end
+  if #fetch.names > 1 then
+    reservation.is_timed = true
+    reservation.is_borrowed = fetch.is_discounted[position] or queue == fetch.preferred_queue or nil
+    require('fair_share').save_run_times(queue, constants.STARTED_AT_FIELD, clock.now_ms)
+    if reservation.is_borrowed and tenant == ids.NO_TENANT then
+      call('HINCRBY', keys.run_times(queue), constants.BORROWED_FIELD, '1')
+    end
   end
 end
 

@@ -9,12 +9,9 @@ local fair_share = require('fair_share')
 local hooks = require('hooks')
 local ids = require('ids')
 local jobs = require('jobs')
-local keys = require('keys')
 local limits = require_lazily('limits')
 local queues = require('queues')
 local wait_lists = require_lazily('wait_lists')
-
-local call = commands.call
 
 local subqueues = {}
 

@@ -2,9 +2,7 @@
 -- ARGV: prefix, worker id, queue, batch size, priority, ...
 -- Returns: the number of messages moved, or nil if another worker holds the lease
 -- Safe to repeat: each call moves the next batch.
-local call = require('commands').call
 local classifier = require('classifier')
-local keys = require('keys')
 local memory = require('memory')
 local queues = require('queues')
 

@@ -6,7 +6,6 @@
 -- Safe to repeat: each call moves the next batch.
 local classifier = require('classifier')
 local commands = require('commands')
-local keys = require('keys')
 local queues = require('queues')
 local reservations = require('reservations')
 

@@ -3,8 +3,6 @@
 -- ARGV: prefix, queue
 -- Returns: by how many jobs the counter was wrong
 -- Safe to repeat: the counter depends only on the subqueues.
-local call = require('commands').call
-local keys = require('keys')
 local subqueues = require('subqueues')
 
 local queue, actual = ARGV[2], 0

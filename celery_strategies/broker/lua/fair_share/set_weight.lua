@@ -4,7 +4,6 @@
 -- Safe to repeat: an unchanged weight changes no finish time.
 local commands = require('commands')
 local fair_share = require('fair_share')
-local keys = require('keys')
 
 local queue, tenant, weight = ARGV[2], ARGV[3], tonumber(ARGV[4])
 local old_strides = {}
@@ -13,7 +12,7 @@ for priority = 0, constants.LAST_PRIORITY do
 end
 commands.set_or_delete(keys.state(queue), 'weight_override:' .. tenant, weight)
 -- A copy in one field, so that a snapshot need not scan the hash.
-local overrides = cjson.decode(commands.call('HGET', keys.state(queue), 'weight_overrides') or '{}')
+local overrides = cjson.decode(call('HGET', keys.state(queue), 'weight_overrides') or '{}')
 overrides[tenant] = weight and ARGV[4]
 commands.set_or_delete(keys.state(queue), 'weight_overrides', next(overrides) and cjson.encode(overrides))
 for priority = 0, constants.LAST_PRIORITY do

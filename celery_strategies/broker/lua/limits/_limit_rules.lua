@@ -1,10 +1,7 @@
 -- Change the rules and pauses of limits.
 local clock = require('clock')
 local commands = require('commands')
-local keys = require('keys')
 local limits = require('limits')
-
-local call = commands.call
 
 local limit_rules = {}
 

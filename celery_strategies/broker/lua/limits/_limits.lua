@@ -7,12 +7,9 @@ local clock = require('clock')
 local commands = require('commands')
 local fair_share = require('fair_share')
 local ids = require('ids')
-local keys = require('keys')
 local queues = require('queues')
 local running = require('running')
 local wait_lists = require_lazily('wait_lists')
-
-local call = commands.call
 
 local limits = {}
 
@@ -57,8 +54,15 @@ local function get_configured_rule(options, queue, tenant)
     return queue and options.queue_limit
   elseif queue then
     return options.tenant_default_override
+  elseif options.tenant_limits and options.tenant_limits[tenant] then
+    return options.tenant_limits[tenant]
   end
-  return (options.tenant_limits or {})[tenant] or require('plans').get_rule(tenant, options)
+  -- A plan (see _plans.lua) replaces the concurrency of the default rule, and keeps its rate.
+  local stored = queues.has_tenant_rules(options) and call('HMGET', keys.plans, tenant, ids.NO_TENANT) or {}
+  local plan = commands.decode(stored[1], keys.plans) or {}
+  local default = commands.decode(stored[2], keys.plans) or options.tenant_default_limit or {}
+  plan.interval_ms, plan.burst = default.interval_ms, default.burst
+  return (plan.concurrency or plan.percent) and plan or default
 end
 
 -- Return the current state of a limit. `options` are those of the limit's queue, if the caller has them.
@@ -134,12 +138,14 @@ end
 -- overall percentage also holds for the queue's own slots, or a tenant could fill the workers that serve only this one.
 local function narrow(state, limit_id, queue)
   local scope, _, tenant = ids.parse_limit(limit_id)
-  local percent = scope == 'overall' and not state.is_exceeded and state.percent
-  local share = percent and require('slots').get_concurrency(queue, percent)
-  local excess = share and share < state.concurrency and running.count(ids.tenant_limit(queue, tenant)) - share
-  if excess and excess >= 0 then
-    return setmetatable({ has_capacity = false, saturated = true, is_exceeded = excess > 0 }, { __index = state })
-  elseif state.has_capacity and state.is_last_place and (state.kept_for or queue) ~= queue then
+  if scope == 'overall' and state.percent and not state.is_exceeded then
+    local share = require('slots').get_concurrency(queue, state.percent)
+    local excess = share < state.concurrency and running.count(ids.tenant_limit(queue, tenant)) - share
+    if excess and excess >= 0 then
+      return setmetatable({ has_capacity = false, saturated = true, is_exceeded = excess > 0 }, { __index = state })
+    end
+  end
+  if state.has_capacity and state.is_last_place and (state.kept_for or queue) ~= queue then
     return setmetatable({ has_capacity = false, is_kept = true, available_at = state.kept_until }, { __index = state })
   end
   return state
@@ -186,6 +192,20 @@ function limits.mark_count_changed(limit_id)
   limits.mark_changed(limit_id)
 end
 
+-- Forget the totals of _slots.lua after a consumer of a queue has joined, left or changed, and mark the limits that may
+-- have gained capacity as changed.
+function limits.recount_slots(queue)
+  if call('HDEL', keys.slots, queue, '') > 0 then
+    limits.mark_changed(ids.queue_limit(queue))
+    -- A tenant at its concurrency has a running job, so the work is bounded by the slots and not by the tenants.
+    for _, prefix in ipairs({ ids.tenant_limit(queue, ''), ids.overall_limit('') }) do
+      for _, member in ipairs(call('ZRANGEBYLEX', keys.running, '[' .. prefix, '(' .. prefix .. '\255')) do
+        limits.mark_changed(running.parse(member) or '')
+      end
+    end
+  end
+end
+
 -- Return some units to a limit's rate, and mark the limit as changed. A tenant's overall limit follows its queue's.
 function limits.refund(limit_id, units, options)
   local _, queue, tenant = ids.parse_limit(limit_id)
@@ -200,8 +220,9 @@ function limits.refund(limit_id, units, options)
   limits.mark_changed(limit_id)
 end
 
--- Leave a tenant's freed place to the queue in which it has waited longest, among others in which it runs nothing and
--- that have a free slot. Otherwise the slot that has freed it, and fetches in the same call, would always take it.
+-- Keep the place that a tenant has freed in its overall limit for another of its queues. Otherwise the slot that has
+-- freed the place would always take it again, because it fetches in the same call. The place goes to the queue in which
+-- the tenant has waited longest, among those in which it runs nothing and that have a free slot.
 local function hand_over(limit_id, tenant, freed_in)
   local earliest = math.huge
   for _, queue in ipairs(call('SMEMBERS', keys.blocked_queues(limit_id))) do
@@ -216,12 +237,12 @@ local function hand_over(limit_id, tenant, freed_in)
   end
 end
 
--- Stop counting a job toward a limit's concurrency, and return `refund` units to its rate, if that is a number. Marks
--- the limit as changed.
-function limits.release(limit_id, reservation, refund)
+-- Stop counting a job toward a limit's concurrency, and mark the limit as changed. If the job has not `started`, the
+-- caller must refund() it.
+function limits.release(limit_id, reservation, started)
   local tenant = ids.parse_subqueue(reservation.subqueue)
   if limit_id == ids.tenant_limit(reservation.queue, tenant) then
-    fair_share.end_job(reservation, not refund)
+    fair_share.end_job(reservation, started)
     hand_over(ids.overall_limit(tenant), tenant, reservation.queue)
     for _, each in ipairs({ limit_id, ids.overall_limit(tenant) }) do
       if call('EXISTS', keys.blocked_queues(each)) == 1 then
@@ -232,14 +253,13 @@ function limits.release(limit_id, reservation, refund)
     running.remove(limit_id, tenant, reservation.tag)
     limits.mark_changed(limit_id)
   end
-  if refund then
-    limits.refund(limit_id, refund)
-  end
 end
 
--- Help a lagging job that a fetch has had to block, because the limit `exhausted` has no capacity.
--- If that is its task limit, keep the next free place for the job's queue. Otherwise other tenants, whose queues have
--- free slots, would take every place. If it is its tenant's limit, the task's rate waits while that loses nothing.
+-- Help a job that lags on the wait list of the task limit `limit_id`, and that a fetch has had to block again.
+-- `exhausted` is the limit that had no capacity:
+--   its tenant's limit  The job gets a head start on the task limit: see wait_lists.give_head_start().
+--   the task limit      The next free place is kept for the job's queue. Otherwise the tenants of queues with free
+--                       slots would take every place.
 function limits.keep_place(limit_id, queue, exhausted)
   local key, state = keys.limit(limit_id), limits.get_state(limit_id)
   local was_in_vain = math.abs(clock.now_ms - (call('HGET', key, 'kept_until') or 0)) < KEEP_AGAIN_MS

@@ -12,12 +12,9 @@
 local clock = require('clock')
 local commands = require('commands')
 local ids = require('ids')
-local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
 local running = require('running')
-
-local call = commands.call
 
 local permits = {}
 

@@ -3,11 +3,12 @@
 -- The hash `plans` has JSON for each tenant: `concurrency` or `percent` (neither if the plan was lifted), the `time`
 -- (ms) at which the producer determined it, and when any message last had a plan, as `seen_at`. The field NO_TENANT has
 -- an operator's default rule. The hash has no expiry, so that a `volatile-*` policy cannot lift a limit.
-local call = require('commands').call
 local clock = require('clock')
 local decode = require('commands').decode
 local ids = require('ids')
-local keys = require('keys')
+local limits = require_lazily('limits')
+local messages = require('messages')
+local queues = require('queues')
 
 local plans = {}
 
@@ -38,12 +39,12 @@ end
 -- Return when a message's headers were determined (ms), or 0 if that was at an unknown time in the past. A stock
 -- producer does not record the time, so its message counts from its classification.
 local function get_time(envelope, is_due)
-  if require('messages').has_old_headers(envelope) then
+  if messages.has_old_headers(envelope) then
     return 0
   end
   local sent_at = tonumber(envelope.headers[constants.SENT_AT_HEADER])
   if not (sent_at and sent_at > 0) then
-    return is_due and 0 or clock.now_ms
+    return not is_due and clock.now_ms or 0
   end
   -- A producer whose clock is ahead must not block later changes. A due message loses a tie, as it was seen before.
   return math.min(math.floor(1000 * sent_at + 0.5), clock.now_ms) - (is_due and 1 or 0)
@@ -64,23 +65,14 @@ function plans.record(tenant, plan, options)
   plan = get_newer(plan, stored)
   plan.seen_at = clock.now_ms
   call('HSET', keys.plans, tenant, cjson.encode(plan))
-  if not require('queues').has_tenant_rules(options) then
+  if not queues.has_tenant_rules(options) then
     this_call.has_first_plan = true
-    require('queues').announce_tenant_rules()
+    queues.announce_tenant_rules()
   end
   if not stored or plan.concurrency ~= stored.concurrency or plan.percent ~= stored.percent then
-    require('limits').mark_changed(ids.overall_limit(tenant))
-    require('limits').unblock_changed()
+    limits.mark_changed(ids.overall_limit(tenant))
+    limits.unblock_changed()
   end
-end
-
--- Return the default rule for tenants, with the concurrency of a tenant's plan if it has one.
-function plans.get_rule(tenant, options)
-  local stored = require('queues').has_tenant_rules(options) and call('HMGET', keys.plans, tenant, ids.NO_TENANT) or {}
-  local plan = decode(stored[1], keys.plans) or {}
-  local default = decode(stored[2], keys.plans) or options.tenant_default_limit or {}
-  plan.interval_ms, plan.burst = default.interval_ms, default.burst
-  return (plan.concurrency or plan.percent) and plan or default
 end
 
 -- Check a few random plans, and delete the old ones whose tenant neither runs a job nor waits for its limit.

@@ -3,9 +3,7 @@
 -- member can be checked against its reservation.
 --
 -- In a queue with tenants, every job counts toward its tenant's limit, even if that has no rule. Fair share needs that.
-local call = require('commands').call
 local ids = require('ids')
-local keys = require('keys')
 
 local running = {}
 

@@ -8,11 +8,9 @@
 --
 -- An unblocked waiter still needs a slot, and the limit does not stand idle until it has one. A waiter therefore *lags*
 -- if the virtual time has passed its position. It then does not wait for its tenant's turn.
-local call = require('commands').call
 local clock = require('clock')
 local fair_share = require('fair_share')
 local ids = require('ids')
-local keys = require('keys')
 local queues = require('queues')
 local running = require('running')
 
@@ -89,7 +87,7 @@ function wait_lists.join(queue, priority, subqueue)
   local latest_queue, refund = unpack(call('HMGET', keys.limit(limit_id), field, 'refund'))
   -- The fraction breaks ties in order of arrival, and a subqueue keeps it from one job to the next.
   local previous = get_position(queue, priority, subqueue)
-  local tie_breaker = previous and previous % 1 or math.min(call('ZCARD', keys.wait_list(queue, limit_id)), 7) / 8
+  local tie_breaker = (previous or math.min(call('ZCARD', keys.wait_list(queue, limit_id)), 7) / 8) % 1
   if latest_queue ~= queue then
     previous = latest_queue and get_position(latest_queue, priority, subqueue) or previous
     set_field(limit_id, field, queue)
@@ -194,8 +192,8 @@ local function is_by_load(limit_id, state)
   return state.concurrency and not state.has_costs and ids.parse_limit(limit_id) == 'task'
 end
 
--- Return the index of the first of some waiters whose tenant is not passed over, given its running jobs of a limit. The
--- search ends when that tenant has none, and at the end of the highest priority. `queue_names` has one for each or all.
+-- Return the index of the first waiter whose tenant is not passed over, judged by its running jobs of a limit. Only the
+-- highest priority is searched. `queue_names` has the queue of each waiter, or a single one for all.
 local function select_by_load(limit_id, waiters, queue_names)
   local best, loads, level = 1, {}, math.huge
   for i, waiter in ipairs(waiters) do
@@ -264,14 +262,14 @@ local function select_queue(limit_id, state, blocked_queues)
       has_tenants = has_tenants or ids.parse_subqueue(select(2, ids.parse_waiter(waiter))) ~= ids.NO_TENANT
     end
   end
-  return has_tenants
-    and queue_names[is_by_load(limit_id, state) and select_by_load(limit_id, waiters, queue_names) or 1]
+  local best = has_tenants and is_by_load(limit_id, state) and select_by_load(limit_id, waiters, queue_names)
+  return has_tenants and queue_names[best or 1]
 end
 
--- Let one waiter have a task limit's capacity before the others are unblocked, once for each fetch. Otherwise the
--- strategy would decide between the waiters of several queues, and the turns between a small cost and a large one.
--- A rate loses nothing by that, because its units accrue meanwhile. A concurrency waits only for a slot that is free.
--- Returns until when the other waiters stay blocked, or nil, and the queue of that waiter if its head start begins now.
+-- Give the first waiter of a task limit a head start: the others stay blocked until a fetch has reached it. Otherwise
+-- the strategy would decide between the waiters of several queues, and fair share between a small and a large cost.
+-- The head start is brief. It lasts while a rate can save up its units, or while a free slot is about to fetch.
+-- Returns when it ends, or nil if there is none. If it begins now, also returns the waiter's queue.
 function wait_lists.give_head_start(limit_id, state, blocked_queues)
   local now, queue = clock.now_ms, nil
   local is_contested = #blocked_queues > 1 or state.has_costs

@@ -6,11 +6,9 @@
 --   `models`), 1 if the job resumes after a yield
 -- Returns: an Admission in `models`
 -- Safe to repeat: a job that was admitted is admitted again.
-local call = require('commands').call
 local clock = require('clock')
 local ids = require('ids')
 local jobs = require('jobs')
-local keys = require('keys')
 local limit_rules = require('limit_rules')
 local limits = require('limits')
 local reservations = require('reservations')
@@ -36,14 +34,16 @@ local resumes = ARGV[4] == '1' or reservation.has_state
 local queue, priority = reservation.queue, reservation.priority
 local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
 
--- Return whether this job must queue behind jobs that already wait for a limit. A job that has waited for one of its
--- limits skips the wait lists of the others; otherwise two limits could pass jobs back and forth forever.
-local function has_earlier_waiters(limit_id)
-  if throttled_by then
-    return false
+-- Return whether this job must wait for a limit, or behind the jobs that already do. A job that has waited for one of
+-- its limits skips the wait lists of the others; otherwise two limits could pass jobs back and forth forever.
+local function must_wait(request)
+  if resumes then
+    return request.state.is_blocked
+  elseif throttled_by or not request.state.has_capacity then
+    return not request.state.has_capacity
   end
-  return call('EXISTS', keys.blocked_queues(limit_id)) == 1
-    or call('ZSCORE', keys.subqueues(queue, priority), ids.throttled_subqueue(tenant, limit_id))
+  return call('EXISTS', keys.blocked_queues(request.id)) == 1
+    or call('ZSCORE', keys.subqueues(queue, priority), ids.throttled_subqueue(tenant, request.id))
 end
 
 -- Set the number of workers by which a rule's rate is multiplied. If the limit's jobs come from several queues, that is
@@ -61,16 +61,6 @@ local function scale_by_workers(limit_id, rule)
   rule.workers = workers > 1 and workers or nil
 end
 
--- End the reservation, after `throttle` has made the job wait for a limit, as the functions of _settlement.lua do.
-local function give_up(throttle, limit)
-  local job = reservations.get_job(reservation)
-  if job and not settlement.hand_over(job) then
-    throttle(reservation, job, limit)
-  end
-  settlement.release(reservation, false)
-  return 0
-end
-
 -- Return whether the reservation holds a limit that the fetch has acquired, and may keep it. The fetch charges a cost
 -- of 1, and a back-off may have begun since. In those cases, the limit is refunded.
 local function keep_if_held(request)
@@ -80,29 +70,23 @@ local function keep_if_held(request)
         return true
       end
       table.remove(reservation.limits, i)
-      limits.release(limit_id, reservation, 1)
+      limits.release(limit_id, reservation, false)
+      limits.refund(limit_id, 1)
       break
     end
   end
   return false
 end
 
--- Make a job wait for the end of a limit's pause or back-off, with its permits if it has any.
-local function wait_for_pause(_, job, limit_id)
-  if not settlement.suspend(reservation, job, clock.now_ms + PAUSE_POLL_MS) then
-    settlement.throttle_first(reservation, job, limit_id)
-  end
-end
-
--- Move the tenant back on a limit's wait list by a job's cost. Joining the list `has_counted` it as an ordinary job.
+-- Move the tenant back on a limit's wait list by a job's cost, less one ordinary job if the list `has_counted` that.
 local function count_cost(request, has_counted)
   local count = wait_lists.to_jobs(request.state, request.cost) - (has_counted and 1 or 0)
   wait_lists.shift(queue, priority, ids.throttled_subqueue(tenant, request.id), count)
 end
 
--- Make a job wait for a limit. A tenant that begins to wait does so for as long as its first job's cost says, or it
--- could take most units by publishing one large job at a time.
-local function wait_in_line(_, job, request)
+-- Make a job wait for a limit. If it is its tenant's first waiter, its cost counts at once. Otherwise a tenant could
+-- take most units by publishing one large job at a time.
+local function wait_in_line(job, request)
   local subqueue = ids.throttled_subqueue(tenant, request.id)
   local is_first = request.cost and not call('ZSCORE', keys.subqueues(queue, priority), subqueue)
   settlement.throttle(reservation, job, request.id)
@@ -113,8 +97,9 @@ local function wait_in_line(_, job, request)
   end
 end
 
--- If a job has waited for a rate with costs, and now finds another limit used up, let that rate wait for the job while
--- its units accrue. Otherwise a large job would take them whenever small ones fill a concurrency. Returns whether so.
+-- Return whether a job keeps its turn at the rate with costs for which it has waited, now that it finds another limit
+-- used up. The rate then starts no job while its units accrue. Otherwise a large job would take those units whenever
+-- small ones fill a concurrency.
 local function keep_turn(request)
   local rate = throttled_by and throttled_by ~= request.id and limits.get_state(throttled_by)
   local is_brief = not ids.is_keyed_limit(request.id) and not request.state.is_halted
@@ -124,9 +109,28 @@ local function keep_turn(request)
   end
 end
 
+-- End the reservation, and make its job wait for a limit that does not admit it. A job that resumes goes first, and
+-- keeps its permits during a pause or a back-off.
+local function give_up(request)
+  local keeps_turn = not resumes and keep_turn(request)
+  local job = reservations.get_job(reservation)
+  if job and not settlement.hand_over(job) then
+    if keeps_turn then
+      settlement.throttle_first(reservation, job, throttled_by)
+    elseif not resumes then
+      wait_in_line(job, request)
+    elseif not (request.state.is_halted and settlement.suspend(reservation, job, clock.now_ms + PAUSE_POLL_MS)) then
+      settlement.throttle_first(reservation, job, request.id)
+    end
+  end
+  settlement.release(reservation, false)
+  return 0
+end
+
 for _, request in ipairs(reservation.has_state and requests or {}) do
-  if limits.get_state(request.id).is_halted then
-    return give_up(wait_for_pause, request.id)
+  request.state = limits.get_state(request.id)
+  if request.state.is_halted then
+    return give_up(request)
   end
 end
 
@@ -141,10 +145,8 @@ for _, request in ipairs(requests) do
   requested[request.id] = true
   if not keep_if_held(request) then
     request.state = limits.get_state_in(queue, request.id)
-    if resumes and request.state.is_blocked then
-      return give_up(settlement.throttle_first, request.id)
-    elseif not resumes and (not request.state.has_capacity or has_earlier_waiters(request.id)) then
-      return keep_turn(request) and give_up(settlement.throttle_first, throttled_by) or give_up(wait_in_line, request)
+    if must_wait(request) then
+      return give_up(request)
     end
     table.insert(to_acquire, request)
   end
@@ -156,14 +158,16 @@ if throttled_by and not requested[throttled_by] then
 end
 if resumes then
   for _, limit_id in ipairs(reservation.limits or {}) do
-    limits.refund(limit_id, (reservation.costs or {})[limit_id] or 1) -- The fetch has charged it.
+    limits.refund(limit_id, reservations.get_cost(reservation, limit_id)) -- The fetch has charged it.
     charged[limit_id] = 0
   end
 end
 if #to_acquire > 0 or next(expiry) then
   for _, limit in ipairs(to_acquire) do
-    charged[limit.id] = resumes and 0 or limit.cost
-    if limit.cost then
+    if resumes then
+      charged[limit.id] = 0
+    elseif limit.cost then
+      charged[limit.id] = limit.cost
       call('HINCRBYFLOAT', keys.limit(limit.id), 'total_cost', limit.cost)
       count_cost(limit, throttled_by == limit.id)
     end

@@ -4,10 +4,8 @@
 --   With a task name, the one limit is that of the task's pause: see pause.lua.
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
-local call = require('commands').call
 local clock = require('clock')
 local hooks = require('hooks')
-local keys = require('keys')
 local limit_rules = require('limit_rules')
 local reservations = require('reservations')
 local settlement = require('settlement')

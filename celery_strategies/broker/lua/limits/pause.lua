@@ -3,9 +3,7 @@
 -- ARGV: prefix, limit id, end of the pause (Unix time in ms), task name (only for a task)
 -- Returns: nil
 -- Safe to repeat: the call only overwrites state.
-local call = require('commands').call
 local ids = require('ids')
-local keys = require('keys')
 local limit_rules = require('limit_rules')
 local queues = require('queues')
 

@@ -2,8 +2,6 @@
 -- ARGV: prefix, limit id, task name (only for a task)
 -- Returns: nil
 -- Safe to repeat: the second call finds no pause.
-local call = require('commands').call
-local keys = require('keys')
 local limit_rules = require('limit_rules')
 
 local limit_id, task = ARGV[2], ARGV[3]

@@ -4,7 +4,6 @@
 -- Safe to repeat: the call only overwrites state.
 local commands = require('commands')
 local ids = require('ids')
-local keys = require('keys')
 local limit_rules = require('limit_rules')
 local queues = require('queues')
 

@@ -3,10 +3,8 @@
 -- ARGV: prefix, delivery tag, limit id, cost
 -- Returns: nil
 -- Safe to repeat: the second call finds no difference.
-local call = require('commands').call
 local ids = require('ids')
 local jobs = require('jobs')
-local keys = require('keys')
 local limits = require('limits')
 local reservations = require('reservations')
 local wait_lists = require('wait_lists')

@@ -1,0 +1,145 @@
+-- Take a job from one of a slot's queues. A queue is identified by its *position* in the rank order, from 1.
+--
+-- `fetch` is a table that describes one call of fetch.lua:
+--   worker_id, slot, across_queues, preferred_queue   as in the script's arguments
+--   previous                     the reservation that the call has acked, or nil
+--   standby                      on which queues the worker is a standby, or nil; see _registration.lua
+--   last_position, stored_turns  the fields `round_robin` and `turns` of the worker's hash; see _strategies.lua
+--   names, priorities, options   by position. The options are JSON, or false for a plain queue.
+--   first_key                    the lists of position i are KEYS[first_key[i]] to KEYS[first_key[i + 1] - 1]
+local clock = require('clock')
+local commands = require('commands')
+local reservations = require('reservations')
+
+local selection = {}
+
+-- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
+local GROUP_SIZE = 16
+
+-- Add the queues to `fetch`. Their names and priorities alternate in ARGV, from the index `first`.
+function selection.read_queues(fetch, first)
+  local names, priorities, first_key = {}, {}, { 1 }
+  for i = first, #ARGV, 2 do
+    local position = #names + 1
+    names[position], priorities[position] = ARGV[i], ARGV[i + 1]
+    first_key[position + 1] = first_key[position] + #ARGV[i + 1]
+  end
+  fetch.names, fetch.priorities, fetch.first_key = names, priorities, first_key
+  fetch.options = #names > 0 and call('HMGET', keys.queues, unpack(names)) or {}
+  fetch.is_group_empty = #names > GROUP_SIZE and {}
+end
+
+-- Return whether to skip a queue because a worker of higher consumer priority consumes it. Once in each poll interval,
+-- a fetch polls such queues anyway. Sets `fetch.is_standby_poll` when that poll is due.
+local function is_standing_by(fetch, queue)
+  if not fetch.standby or not fetch.standby.queues[queue] then
+    return false
+  end
+  fetch.is_standby_poll = fetch.is_standby_poll
+    or clock.now_ms >= tonumber(call('HGET', keys.worker(fetch.worker_id), 'next_poll') or 0)
+  return not fetch.is_standby_poll
+end
+
+-- Return whether the queue at a position is in a group that has no queued jobs at all.
+function selection.is_known_empty(fetch, position)
+  local is_group_empty, first = fetch.is_group_empty, position - (position - 1) % GROUP_SIZE
+  if is_group_empty and is_group_empty[first] == nil then
+    local last = math.min(first + GROUP_SIZE - 1, #fetch.names)
+    local lists = { unpack(KEYS, fetch.first_key[first], fetch.first_key[last + 1] - 1) }
+    for member = first, last do
+      for priority in (fetch.options[member] and fetch.priorities[member] or ''):gmatch('%d') do
+        lists[#lists + 1] = keys.subqueues(fetch.names[member], priority)
+      end
+    end
+    is_group_empty[first] = redis.call('EXISTS', unpack(lists)) == 0
+  end
+  return is_group_empty and is_group_empty[first]
+end
+
+-- Pop the next job of the queue at a position, highest priority first. Only the priorities with the indexes `first` to
+-- `last` are tried. Returns a partial reservation and the job's record, or for a job from Kombu's list nil and its
+-- message. Returns nil if no such job may run.
+local function pop_queue(fetch, position, first, last)
+  local queue = fetch.names[position]
+  if is_standing_by(fetch, queue) or selection.is_known_empty(fetch, position) then
+    return nil
+  end
+  local digits, offset = fetch.priorities[position], fetch.first_key[position] - 1
+  if fetch.options[position] then
+    local lists = { unpack(KEYS, offset + first, offset + last) }
+    local options = commands.decode(fetch.options[position], keys.queues) -- A heartbeat rewrites invalid options.
+    if not options then
+      return nil
+    end
+    local tag = reservations.build_tag(fetch.worker_id, fetch.slot)
+    return require('dequeue').pop(fetch.worker_id, tag, queue, digits:sub(first, last), lists, options)
+  end
+  for i = first, last do
+    local message = commands.call_list('RPOP', KEYS[offset + i])
+    if message then
+      return { priority = digits:sub(i, i) }, nil, message
+    end
+  end
+end
+
+-- Like selection.pop(), but try each priority in all queues before the next one, as Kombu's BRPOP does.
+local function pop_by_priority(fetch, order)
+  for priority in (constants.PRIORITY_DIGITS):gmatch('%d') do
+    for _, position in ipairs(order) do
+      local index = not selection.is_known_empty(fetch, position) and fetch.priorities[position]:find(priority, 1, true)
+      local subqueues = index and keys.subqueues(fetch.names[position], priority)
+      if index and redis.call('EXISTS', KEYS[fetch.first_key[position] + index - 1], subqueues) > 0 then
+        local reservation, job, message = pop_queue(fetch, position, index, index)
+        if reservation then
+          return position, reservation, job, message
+        elseif this_call.has_given_up then
+          return nil -- The workers are woken. No lower priority may overtake the tenants that were not reached.
+        end
+      end
+    end
+  end
+end
+
+-- Pop a job from the first queue that has one which may run: the preferred queue, and then the positions in `order`.
+-- Returns the queue's position and what pop_queue() does.
+function selection.pop(fetch, order)
+  for position, queue in ipairs(fetch.names) do
+    if queue == fetch.preferred_queue then
+      order = { position, unpack(order) }
+    end
+  end
+  if fetch.across_queues then
+    return pop_by_priority(fetch, order)
+  end
+  for _, position in ipairs(order) do
+    local reservation, job, message = pop_queue(fetch, position, 1, #fetch.priorities[position])
+    if reservation then
+      return position, reservation, job, message
+    end
+  end
+end
+
+-- Return whether the queue at a position has a message in Kombu's lists, or an eligible tenant.
+local function has_jobs(fetch, position)
+  if redis.call('EXISTS', unpack(KEYS, fetch.first_key[position], fetch.first_key[position + 1] - 1)) > 0 then
+    return true
+  end
+  local queue, digits = fetch.names[position], fetch.priorities[position]
+  local has_subqueues = fetch.options[position] and require('queues').has_subqueues(queue, digits)
+  return has_subqueues and require('fair_share').has_eligible(queue, digits)
+end
+
+-- Set the marker of the queue at a position, for the next idle worker. After an empty fetch, any jobs that are left may
+-- not start, and a marker for them would wake one worker after another. Whatever lets them start sets the marker.
+function selection.pass_marker(fetch, position, has_fetched)
+  local queue = fetch.names[position]
+  if call('ZSCORE', keys.marker(queue), models.Marker.JOB) then
+    return -- As in every fetch while all workers are busy.
+  elseif not has_jobs(fetch, position) then
+    require('queues').set_marker(queue, models.Marker.WATCH)
+  elseif has_fetched then
+    require('queues').set_marker(queue, models.Marker.JOB)
+  end
+end
+
+return selection
