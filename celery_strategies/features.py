@@ -1,6 +1,6 @@
 """Where the features join the core. The core imports no feature: it calls what :data:`SEAMS` lists.
 
-A feature is a folder with its own Python, Lua and keys. ``broker/lua/core/_hooks.lua`` is the seam of the scripts.
+A feature is a folder with its own Python, Lua and keys. ``broker/lua/jobs/_hooks.lua`` is the seam of the scripts.
 """
 
 from __future__ import annotations

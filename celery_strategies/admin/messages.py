@@ -49,7 +49,7 @@ class MessageSummary(NamedTuple):
         return self.checkpoint is not None and self.checkpoint.has_yielded
 
     def get_tenant(self, header: str | None) -> str | None:
-        """Return the tenant or group in a header, as ``read_headers`` in ``lua/core/_messages.lua`` does."""
+        """Return the tenant or group in a header, as ``read_headers`` in ``lua/base/_messages.lua`` does."""
         value = self.headers.get(header) if header else None
         if is_number(value):
             return format(value, ".0f") if abs(value) <= sys.float_info.max else "inf"

@@ -29,35 +29,35 @@ class Mutation(NamedTuple):
 
 MUTATIONS = {
     "fetch-acks-unseen-job": Mutation(
-        "broker/lua/core/fetch.lua",
+        "broker/lua/delivery/fetch.lua",
         "previous and previous.tag ~= acked_tag",
         "previous and acked_tag == ''",
     ),
     "lock-owner-becomes-dormant": Mutation(
-        "broker/lua/core/heartbeat.lua",
+        "broker/lua/workers/heartbeat.lua",
         "if #registration.single_active > 0 then",
         "if #registration.single_active > 0 and not dormant_interval_ms then",
     ),
     "long-jobs-shut-their-queue-out": Mutation(
-        "broker/lua/fair_share/_least_busy.lua", "(count > lowest or had_slot)", "had_slot"
+        "broker/lua/delivery/_least_busy.lua", "(count > lowest or had_slot)", "had_slot"
     ),
     "demand-ignores-own-jobs": Mutation(
-        "broker/lua/fair_share/_least_busy.lua",
+        "broker/lua/delivery/_least_busy.lua",
         "own + math.floor(",
         "math.floor(",
     ),
     "recovery-drops-unstarted-job": Mutation(
-        "broker/lua/core/unregister.lua",
+        "broker/lua/workers/unregister.lua",
         "stage ~= models.JobStage.FINISHED and",
         "stage == models.JobStage.STARTED and",
     ),
     "recovery-reruns-acked-job": Mutation(
-        "broker/lua/core/unregister.lua",
+        "broker/lua/workers/unregister.lua",
         "if reservations.is_acked(reservation.tag) then",
         "if false then",
     ),
     "recovery-reverses-order": Mutation(
-        "broker/lua/core/unregister.lua",
+        "broker/lua/workers/unregister.lua",
         "fetched_at[a] > fetched_at[b]",
         "fetched_at[a] < fetched_at[b]",
     ),
@@ -73,26 +73,26 @@ MUTATIONS = {
         "broker/lua/core/_stats.lua", "  stats.delete(queue)\n", ""
     ),
     "bystander-is-blamed": Mutation(
-        "broker/lua/core/unregister.lua", "started_count == 1", "started_count >= 1"
+        "broker/lua/workers/unregister.lua", "started_count == 1", "started_count >= 1"
     ),
     "group-blocks-one-priority": Mutation(
-        "broker/lua/fair_share/_subqueues.lua",
+        "broker/lua/subqueues/_subqueues.lua",
         "priority = not queues.is_group(options, tenant) and priority or nil",
     ),
     "purge-strands-next-waiter": Mutation(
-        "broker/lua/fair_share/_subqueues.lua", "limits.mark_changed(limit_id)"
+        "broker/lua/subqueues/_subqueues.lua", "limits.mark_changed(limit_id)"
     ),
     "queue-limit-wakes-no-worker": Mutation(
         "broker/lua/limits/_limits.lua",
         "queues.wake_worker(queue) -- The whole queue was blocked.",
     ),
     "fetch-overlooks-other-tenants": Mutation(
-        "broker/lua/core/_selection.lua",
+        "broker/lua/delivery/_selection.lua",
         "has_subqueues and require('fair_share').has_eligible(queue, digits)",
         "false",
     ),
     "fetch-keeps-its-timer-secret": Mutation(
-        "broker/lua/core/fetch.lua",
+        "broker/lua/delivery/fetch.lua",
         "this_call.first_timer and this_call.first_timer - clock.now_ms or ",
     ),
     "new-slots-unblock-no-queue": Mutation(
@@ -116,33 +116,33 @@ MUTATIONS = {
         "false",
     ),
     "unstarted-job-uses-rate": Mutation(
-        "broker/lua/core/_settlement.lua",
+        "broker/lua/delivery/_settlement.lua",
         "limits.refund(limit_id, reservations.get_cost(reservation, limit_id))",
     ),
     "due-job-joins-backlog": Mutation(
-        "broker/lua/fair_share/_classifier.lua", "due = not is_ordered, "
+        "broker/lua/subqueues/_classifier.lua", "due = not is_ordered, "
     ),
     "edit-miscounts-backlog": Mutation(
-        "broker/lua/fair_share/_subqueues.lua",
+        "broker/lua/subqueues/_subqueues.lua",
         "subqueues.adjust_size(job.queue, -count, job.priority, job.subqueue)",
     ),
     "repeated-id-is-not-listed": Mutation(
-        "broker/lua/core/_jobs.lua", "call('ZADD', keys.repeats, '0', job.ref)"
+        "broker/lua/jobs/_jobs.lua", "call('ZADD', keys.repeats, '0', job.ref)"
     ),
     "message-outlives-its-record": Mutation(
-        "broker/lua/core/_jobs.lua", "call('HDEL', keys.messages, ref)"
+        "broker/lua/jobs/_jobs.lua", "call('HDEL', keys.messages, ref)"
     ),
     "tenant-index-keeps-due-job": Mutation(
-        "broker/lua/core/_jobs.lua",
+        "broker/lua/jobs/_jobs.lua",
         "call('ZREM', keys.by_tenant(job.queue), get_tenant_member(job))",
     ),
-    "revoke-marks-no-record": Mutation("broker/lua/core/revoke.lua", "jobs.save(job)"),
+    "revoke-marks-no-record": Mutation("broker/lua/jobs/revoke.lua", "jobs.save(job)"),
     "sidecar-overlooks-outbox": Mutation("broker/store/queues.py", "if has_outbox:", "if False:"),
     "returned-job-loses-its-changes": Mutation(
-        "broker/lua/fair_share/_subqueues.lua", " or jobs.has_changes(job)"
+        "broker/lua/subqueues/_subqueues.lua", " or jobs.has_changes(job)"
     ),
     "succeeded-jobs-pile-up": Mutation(
-        "broker/lua/failed/_finished.lua", "'succeeded', info.keep_succeeded", "'succeeded'"
+        "broker/lua/finished/_finished.lua", "'succeeded', info.keep_succeeded", "'succeeded'"
     ),
     "unadopt-reverses-order": Mutation(
         "broker/lua/admin/unadopt.lua", "return_to_kombu(job, true)", "return_to_kombu(job)"
@@ -151,7 +151,7 @@ MUTATIONS = {
         "broker/lua/admin/rollback.lua", "call('HSET', keys.state(queue), 'rolled_back', 1)"
     ),
     "failed-job-keeps-unique-key": Mutation(
-        "broker/lua/failed/_failed_jobs.lua", "hooks.notify('on_ended', reservation, true)"
+        "broker/lua/finished/_failed_jobs.lua", "hooks.notify('on_ended', reservation, true)"
     ),
     "old-job-frees-newer-key": Mutation("unique/lua/_unique.lua", "'token') == token", "'token')"),
     "burst-builds-up-in-backoff": Mutation(
@@ -171,14 +171,14 @@ MUTATIONS = {
         "fair_share.DEFAULT_STRIDE",
     ),
     "position-is-never-deleted": Mutation(
-        "broker/lua/fair_share/_subqueues.lua",
+        "broker/lua/subqueues/_subqueues.lua",
         "wait_lists.forget_position(queue, priority, subqueue)",
     ),
     "missing-worker-keeps-its-limits": Mutation(
-        "broker/lua/core/_settlement.lua", "release_holds(reservation, true)"
+        "broker/lua/delivery/_settlement.lua", "release_holds(reservation, true)"
     ),
     "failure-stops-no-sequence": Mutation(
-        "broker/lua/failed/_failed_jobs.lua",
+        "broker/lua/finished/_failed_jobs.lua",
         "if failure.stops then",
         "if false then",
     ),
@@ -211,13 +211,14 @@ MUTATIONS = {
         "broker/lua/limits/_permits.lua", "running.add(limit_id, tenant, owner)"
     ),
     "state-outlives-lock": Mutation(
-        "broker/lua/limits/acquire_limits.lua", "is_lock and holder ~= reservation.job", "false"
+        "broker/lua/delivery/acquire_limits.lua", "is_lock and holder ~= reservation.job", "false"
     ),
     "deleted-job-keeps-lock": Mutation(
-        "broker/lua/fair_share/_subqueues.lua", "require('permits').free(queue, subqueue)"
+        "broker/lua/subqueues/_subqueues.lua", "require('permits').free(queue, subqueue)"
     ),
     "old-copy-goes-on": Mutation(
-        "broker/lua/core/unregister.lua", "call('SADD', keys.requeued(worker_id), reservation.tag)"
+        "broker/lua/workers/unregister.lua",
+        "call('SADD', keys.requeued(worker_id), reservation.tag)",
     ),
     "yield-beside-free-slot": Mutation(
         "resumable/lua/_preemption.lua", "not workers.has_free_slot(queue)", "true"
@@ -228,7 +229,7 @@ MUTATIONS = {
         "false",
     ),
     "plain-queue-is-never-busy": Mutation(
-        "broker/lua/fair_share/_least_busy.lua", "reservation.limits[1] ~= limit_id", "false"
+        "broker/lua/delivery/_least_busy.lua", "reservation.limits[1] ~= limit_id", "false"
     ),
     "two-jobs-yield-for-one": Mutation(
         "resumable/lua/_preemption.lua", "not is_claimed(queue, tag)", "true"
@@ -237,7 +238,7 @@ MUTATIONS = {
         "resumable/lua/_preemption.lua", "priority < reservation.priority", "false"
     ),
     "resumed-job-is-charged-again": Mutation(
-        "broker/lua/limits/acquire_limits.lua", "charged[limit.id] = 0"
+        "broker/lua/delivery/acquire_limits.lua", "charged[limit.id] = 0"
     ),
     "slot-yields-without-state": Mutation(
         "resumable/job.py",

@@ -1,4 +1,4 @@
-"""The identifiers of queues, deliveries, limits and subqueues. ``lua/core/_ids.lua`` has the Lua side."""
+"""The identifiers of queues, deliveries, limits and subqueues. ``lua/base/_ids.lua`` has the Lua side."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The record that a job has outside Kombu's lists. ``lua/core/_jobs.lua`` describes its fields."""
+"""The record that a job has outside Kombu's lists. ``lua/jobs/_jobs.lua`` describes its fields."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class Reservation(NamedTuple):
 
 @dataclass(frozen=True)
 class StoredReservation:
-    """A reservation as stored in its worker's hash. See ``lua/core/_reservations.lua``."""
+    """A reservation as stored in its worker's hash. See ``lua/jobs/_reservations.lua``."""
 
     delivery_tag: DeliveryTag
     queue: str
@@ -65,7 +65,7 @@ class StoredReservation:
 
 
 class RequeueReason(Enum):
-    """Why a reserved message returns to its queue. The reason decides the position: see ``lua/core/requeue.lua``."""
+    """Why a reserved message returns to its queue. The reason decides the position: see ``requeue.lua``."""
 
     NOT_STARTED = "not_started"
     REJECTED = "rejected"

@@ -48,7 +48,7 @@ class StoredJob(NamedTuple):
         return hashlib.sha1(message, usedforsecurity=False).hexdigest()
 
     def get_id(self, task_id: str | None) -> str:
-        """Return the job's id, given that in its message, as ``read_id`` in ``lua/core/_messages.lua`` does."""
+        """Return the job's id, given that in its message, as ``read_id`` in ``lua/base/_messages.lua`` does."""
         if self.record:
             return self.record.id
         return task_id or DERIVED_ID_PREFIX + self.fingerprint[:12]

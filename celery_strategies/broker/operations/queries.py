@@ -179,7 +179,7 @@ def get_retention(store: Store) -> Retention:
 
 
 def get_failed_budget(store: Store, retention: Retention) -> int:
-    """Return the bytes that failed jobs may take, as ``get_limits`` in ``lua/failed/_retention.lua`` computes them."""
+    """Return the bytes that failed jobs may take, as ``get_limits`` in ``_retention.lua`` computes them."""
     if retention.max_bytes is not None:
         return retention.max_bytes
     maxmemory = store.get_maxmemory()
@@ -301,7 +301,7 @@ def get_stopped(store: Store, queue: str) -> dict[tuple[str | None, int], bool]:
     for field, cause in store.scan_items("HSCAN", store.keys.state(queue)):
         if field.startswith(b"stopped:"):
             _, priority, tenant = field.decode(errors="replace").split(":", 2)
-            # See failure() in lua/core/_ids.lua.
+            # See failure() in lua/base/_ids.lua.
             stopped[tenant or None, int(priority)] = cause.startswith(
                 constants.ID_SEPARATOR.encode()
             )

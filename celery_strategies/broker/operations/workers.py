@@ -81,7 +81,7 @@ def _parse_task_names(encoded: bytes) -> frozenset[str]:
 def count_slots(
     workers: Iterable[Worker], options: Mapping[str, QueueOptions]
 ) -> Counter[str | None]:
-    """Return the slots of each queue, and under None of all with tenants, as ``lua/limits/_slots.lua`` counts them."""
+    """Return the slots of each queue, and under None of all with tenants, as ``_slots.lua`` counts them."""
     slots, highest = Counter[str | None](), dict[str, float]()
     infos = [worker for worker in workers if not worker.stopping]
     for info in sorted(infos, key=lambda each: -each.consumer_priority):

@@ -1,4 +1,5 @@
--- Tell the feature that has a claim on a job what happens to that job. The core requires no such feature anywhere else.
+-- Tell the feature that has a claim on a job what happens to that job. This is the only module that requires one of a
+-- later layer.
 --
 -- An event is a function of the feature's module. Its first argument is the job's record, or its reservation:
 --   on_reserved(job, reservation)    a fetch is about to store the reservation
