@@ -4,7 +4,7 @@ std = 'lua51'
 -- _prelude.lua defines the names in the second line, and `this_call`.
 read_globals = {
   'redis', 'cjson', 'KEYS', 'ARGV', 'constants', 'models', 'kombu_names',
-  'call', 'keys', 'require_lazily', 'end_call',
+  'call', 'clock', 'commands', 'ids', 'keys', 'require_lazily', 'end_call',
 }
 globals = { 'this_call' }
 max_line_length = 120

@@ -44,7 +44,7 @@ def get_required(name: str) -> set[str]:
 
 def test_no_file_requires_a_module_of_a_later_layer():
     pairs = [(name, module) for name in PATHS for module in get_required(name)]
-    assert len(pairs) > 200
+    assert len(pairs) > 100
     assert [(name, module) for name, module in pairs if get_layer(module) > get_layer(name)] == []
 
 

@@ -8,11 +8,8 @@
 --   yield_claim      names the slot that is being vacated for a queue. No other job yields until that slot has fetched.
 --   yield_candidate  names the job of a queue that should yield first. Suppose that `acme` holds three slots and `bolt`
 --                    one. If `bolt` yielded to a third tenant, `acme` would then have to yield to `bolt`.
-local clock = require('clock')
-local commands = require('commands')
 local dequeue = require('dequeue')
 local fair_share = require('fair_share')
-local ids = require('ids')
 local limits = require_lazily('limits')
 local queues = require('queues')
 local reservations = require('reservations')

@@ -5,7 +5,6 @@
 --   across queues, and for each of the worker's queues in rank order: name, priorities (as '0369')
 -- Returns: {Verdict in `models`}, and after YIELD the queue of the job that waits, if it is for one
 -- Safe to repeat: a call that arrives after a later one saves nothing, and a job that was told to yield is told again.
-local clock = require('clock')
 local jobs = require('jobs')
 local queues = require('queues')
 local reservations = require('reservations')
@@ -16,7 +15,7 @@ local FIRST_QUEUE_ARGUMENT = 11
 -- Return whether an operator has paused the tenant of a reserved job, or has limited it to fewer jobs than it runs.
 -- A job that would keep a shared limit from all other tenants meanwhile runs on instead.
 local function is_tenant_restricted(reservation)
-  local queue, tenant = reservation.queue, require('ids').parse_subqueue(reservation.subqueue)
+  local queue, tenant = reservation.queue, ids.parse_subqueue(reservation.subqueue)
   local options = tenant ~= '' and queues.get_options(queue) or {}
   for _, limit_id in ipairs(queues.get_tenant_limits(queue, tenant, options)) do
     local state = require('limits').get_state_in(queue, limit_id, options)

@@ -4,7 +4,6 @@
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local hooks = require('hooks')
-local ids = require('ids')
 local reservations = require('reservations')
 local settlement = require('settlement')
 local stats = require('stats')

@@ -4,8 +4,6 @@
 --   latest               the generation of the newest job
 --   started, started_id  the generation and the task id of the newest job that has started
 --   job:<token>          the generation of each message that waits, runs, or is kept as failed
-local clock = require('clock')
-
 local generations = {}
 
 -- Keep a key's hash for at least a day after `delay_ms`. The expiry only ends the hash of a message that has vanished.

@@ -12,7 +12,6 @@
 --   pending            the message of a debounced job's latest call, if that came after a slot had fetched the job
 -- A queue's `unique_keys` lists its keys by their expiry, or as RESERVED while a slot holds the job.
 -- The functions whose names begin with `on_` are the events of _hooks.lua.
-local clock = require('clock')
 local generations = require_lazily('generations')
 local jobs = require('jobs')
 local scheduled = require_lazily('scheduled')

@@ -4,8 +4,6 @@
 -- Errors: LAYOUT if the data layout has an unknown version
 -- Safe to repeat: a call whose message still holds the key adds nothing. As with any publish, a call that is repeated
 --   after its job has freed the key publishes the job again.
-local clock = require('clock')
-local commands = require('commands')
 local generations = require_lazily('generations')
 local jobs = require('jobs')
 local layout = require('layout')

@@ -4,8 +4,6 @@
 -- Returns: {queued jobs, scheduled jobs, messages in Kombu's lists that were not read and may be of any tenant}
 -- Safe to repeat: it changes nothing.
 local budget = require('budget')
-local commands = require('commands')
-local ids = require('ids')
 local messages = require_lazily('messages')
 local queues = require_lazily('queues')
 local subqueues = require_lazily('subqueues')

@@ -6,9 +6,7 @@
 -- Returns: for each job, 1 if it was removed, else 0
 -- Safe to repeat: the second call finds none of the jobs.
 local classifier = require('classifier')
-local commands = require('commands')
 local finished = require('finished')
-local ids = require('ids')
 local jobs = require('jobs')
 local messages = require('messages')
 local queues = require('queues')

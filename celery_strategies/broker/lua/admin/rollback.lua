@@ -7,7 +7,6 @@
 -- Errors: WRONGTYPE if a foreign key has the name of one of Kombu's lists
 -- Safe to repeat: call it until both numbers are 0.
 local budget = require('budget')
-local commands = require('commands')
 local fair_share = require('fair_share')
 local scheduled = require('scheduled')
 local subqueues = require('subqueues')

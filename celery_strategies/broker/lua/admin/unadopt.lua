@@ -3,7 +3,6 @@
 -- Returns: the number of jobs moved
 -- Safe to repeat: call it until it returns 0.
 local budget = require('budget')
-local ids = require('ids')
 local jobs = require('jobs')
 local queues = require('queues')
 local subqueues = require('subqueues')

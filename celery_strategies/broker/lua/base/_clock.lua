@@ -1,4 +1,5 @@
 -- The Redis server's Unix time, which is read once in each call. Leases, rates and pauses use only this clock.
+
 -- Return the fields of the clock.
 local function read_time()
   local time = redis.call('TIME')

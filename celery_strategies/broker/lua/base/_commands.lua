@@ -1,7 +1,5 @@
 -- Run Redis commands so that a damaged or foreign key cannot abort a script. Redis does not roll back a failed script,
 -- so an error halfway could lose a message, and would recur for every queue of the worker.
-local clock = require('clock')
-
 local commands = {}
 
 local MAX_PROBLEMS, PROBLEM_TTL_MS = 20, 60000

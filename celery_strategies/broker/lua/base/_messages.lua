@@ -1,7 +1,5 @@
 -- Read Kombu messages. Scripts never encode one that may still run: cjson would round its numbers, and turn its empty
 -- arrays into objects.
-local ids = require('ids')
-
 local messages = {}
 
 -- Matches the characters that a tenant's name cannot contain.

@@ -1,12 +1,12 @@
 -- scripts.py puts this file before every script, and before the library of functions. load_module() follows, which
--- contains the modules that are needed. ARGV[1] of every script is Kombu's global_keyprefix. Every file can use `call`,
--- which is commands.call(), and the module `keys`, without requiring them.
+-- contains the modules that are needed. ARGV[1] of every script is Kombu's global_keyprefix. Every file can use the
+-- modules `clock`, `commands`, `ids` and `keys` without requiring them, and `call`, which is commands.call().
 --
 -- In the library, a module runs once and then serves all calls, whatever their database and key prefix. So a module
 -- must not change its own variables, and its top level must not read ARGV, a key's name or the clock. Whatever belongs
 -- to one call is a field of `this_call`, which the module that owns the field creates when it needs it.
--- luacheck: ignore begin_call call end_call key_root keys load_module require require_lazily this_call
-local this_call, key_root, call, keys
+-- luacheck: ignore begin_call call clock end_call ids key_root keys load_module require require_lazily this_call
+local this_call, key_root, call, clock, commands, ids, keys
 
 local loaded, load_module = {}, nil
 
@@ -23,7 +23,10 @@ end
 -- Forget the previous call.
 local function begin_call()
   this_call, key_root = {}, ARGV[1] .. constants.KEY_ROOT
-  call, keys = require('commands').call, require('keys')
+  if not call then
+    clock, commands, ids, keys = require('clock'), require('commands'), require('ids'), require('keys')
+    call = commands.call
+  end
 end
 
 -- Unblock the waiters of the limits that the call has changed, wake workers, and pass on the script's reply. This

@@ -3,6 +3,7 @@
 -- ARGV: prefix
 -- Returns: the name and the error of each command that was refused
 -- Safe to repeat: it leaves nothing behind.
+
 -- With the arguments that follow the key. The first line needs Redis 6.2.
 local COMMANDS = [[
   GETDEL, HRANDFIELD 1, ZRANDMEMBER 1, ZADD GT 1 a,

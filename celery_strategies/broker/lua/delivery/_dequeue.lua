@@ -1,8 +1,5 @@
 -- Take the next job from a queue that has options: tenants, limits, a pause or a single active consumer.
-local clock = require('clock')
-local commands = require('commands')
 local fair_share = require('fair_share')
-local ids = require('ids')
 local limits = require_lazily('limits')
 local queues = require('queues')
 local reservations = require('reservations')

@@ -10,8 +10,6 @@
 --
 -- A job that starts because of the demand *borrows* its slot. For jobs without a tenant, the demand has the slots that
 -- they have borrowed since a job of the queue last ended, in place of all their running jobs.
-local clock = require('clock')
-local ids = require('ids')
 local reservations = require('reservations')
 local running = require('running')
 local selection = require('selection')

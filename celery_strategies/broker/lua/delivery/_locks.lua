@@ -2,7 +2,6 @@
 --   lock_owner, lock_renewed_at  the worker that holds the lock, and the time (ms) of its last fetch or renewal
 --   fencing_token                increases whenever the owner changes
 --   active_tag                   the delivery tag of the running job, which blocks every fetch from the queue
-local clock = require('clock')
 local queues = require('queues')
 local reservations = require('reservations')
 local workers = require('workers')

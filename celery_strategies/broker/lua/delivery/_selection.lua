@@ -7,8 +7,6 @@
 --   last_position, stored_turns  the fields `round_robin` and `turns` of the worker's hash; see _strategies.lua
 --   names, priorities, options   by position. The options are JSON, or false for a plain queue.
 --   first_key                    the lists of position i are KEYS[first_key[i]] to KEYS[first_key[i + 1] - 1]
-local clock = require('clock')
-local commands = require('commands')
 local reservations = require('reservations')
 
 local selection = {}

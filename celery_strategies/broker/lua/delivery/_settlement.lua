@@ -2,7 +2,6 @@
 -- then calls release().
 local fair_share = require('fair_share')
 local hooks = require('hooks')
-local ids = require('ids')
 local jobs = require('jobs')
 local limits = require('limits')
 local queues = require('queues')
@@ -67,8 +66,7 @@ function settlement.detach(reservation)
   release_holds(reservation, true)
   local is_awaited = subqueues.stops_at_failure(reservation) or nil
   if is_awaited then
-    local tenant = ids.parse_subqueue(reservation.subqueue)
-    subqueues.stop_sequence(reservation.queue, reservation.priority, tenant, reservation.tag)
+    subqueues.stop_sequence(reservation, reservation.tag)
   end
   reservations.save({
     tag = reservation.tag,

@@ -2,7 +2,6 @@
 --
 -- A strategy is a function of one table of facts, and returns queues. A queue is its position in the rank order. Each
 -- fact is computed when a strategy first reads it, by the function of its name in `compute`.
-local commands = require('commands')
 local selection = require('selection')
 
 local by_name = {}

@@ -6,8 +6,6 @@
 --   `models`), 1 if the job resumes after a yield
 -- Returns: an Admission in `models`
 -- Safe to repeat: a job that was admitted is admitted again.
-local clock = require('clock')
-local ids = require('ids')
 local jobs = require('jobs')
 local limit_rules = require('limit_rules')
 local limits = require('limits')

@@ -4,7 +4,6 @@
 --   With a task name, the one limit is that of the task's pause: see pause.lua.
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
-local clock = require('clock')
 local hooks = require('hooks')
 local limit_rules = require('limit_rules')
 local reservations = require('reservations')

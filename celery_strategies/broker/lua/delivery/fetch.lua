@@ -13,8 +13,6 @@
 --
 -- `dequeue`, `fair_share`, `limits`, `settlement` and others are required only where needed. On a server without
 -- functions, loading them takes as long as a whole fetch from a plain queue.
-local clock = require('clock')
-local commands = require('commands')
 local hooks = require('hooks')
 local jobs = require('jobs')
 local reservations = require('reservations')
@@ -41,12 +39,9 @@ end
 -- Return the job of the script's reply. Absent values are false, because nil would truncate the array.
 local function describe_job(reservation, message, record)
   local fencing_token, subqueue = reservation.fencing_token or false, reservation.subqueue or false
-  local sequence_id = false
-  if reservation.ordered then
-    local ids = require('ids')
-    sequence_id = ids.sequence(reservation.queue, reservation.priority, (ids.parse_subqueue(reservation.subqueue)))
-  end
-  local tag, queue, paused_tasks = reservation.tag, reservation.queue, call('ZRANGE', keys.paused_tasks, '0', '-1')
+  local tag, queue, tenant = reservation.tag, reservation.queue, ids.parse_subqueue(reservation.subqueue)
+  local sequence_id = reservation.ordered and ids.sequence(queue, reservation.priority, tenant) or false
+  local paused_tasks = call('ZRANGE', keys.paused_tasks, '0', '-1')
   return { tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks, reservation.job, record or false }
 end
 
@@ -57,7 +52,7 @@ local function needs_settlement(reservation)
   elseif not reservation.limits then
     return false
   end
-  local ids, limit_id = require('ids'), reservation.limits[1]
+  local limit_id = reservation.limits[1]
   local tenant = ids.parse_subqueue(reservation.subqueue)
   return #reservation.limits > 1
     or limit_id ~= ids.tenant_limit(reservation.queue, tenant)

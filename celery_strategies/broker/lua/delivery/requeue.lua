@@ -3,9 +3,7 @@
 -- ARGV: prefix, delivery tag, reason (RequeueReason in `models`), max deliveries (0 for unlimited)
 -- Returns: 1; {queue, reason} if the job was kept as failed instead; 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
-local clock = require('clock')
 local failed_jobs = require('failed_jobs')
-local ids = require('ids')
 local queues = require('queues')
 local reservations = require('reservations')
 local settlement = require('settlement')

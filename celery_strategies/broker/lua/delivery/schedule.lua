@@ -5,8 +5,6 @@
 --   (Placement in `models`)
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
-local clock = require('clock')
-local ids = require('ids')
 local limit_rules = require('limit_rules')
 local reservations = require('reservations')
 local scheduled = require('scheduled')

@@ -17,8 +17,6 @@
 --   BLOCKED          if it must wait for a limit. Throttled subqueues always have this score.
 -- So a fetch compares the first of the index with the first few of `loads`, however many tenants there are.
 -- simulation/fair_share.py is the twin of this module.
-local clock = require('clock')
-local ids = require('ids')
 local reservations = require('reservations')
 local running = require('running')
 

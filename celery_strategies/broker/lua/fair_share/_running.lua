@@ -3,8 +3,6 @@
 -- member can be checked against its reservation.
 --
 -- In a queue with tenants, every job counts toward its tenant's limit, even if that has no rule. Fair share needs that.
-local ids = require('ids')
-
 local running = {}
 
 -- Return the number of members that begin with a prefix.

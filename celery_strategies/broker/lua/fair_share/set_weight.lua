@@ -2,7 +2,6 @@
 -- ARGV: prefix, queue, tenant, weight (optional; without it, the message headers decide again)
 -- Returns: nil
 -- Safe to repeat: an unchanged weight changes no finish time.
-local commands = require('commands')
 local fair_share = require('fair_share')
 
 local queue, tenant, weight = ARGV[2], ARGV[3], tonumber(ARGV[4])

@@ -4,10 +4,8 @@
 --   redacted  true if it was kept only for that, without its arguments
 --   attempts  how often a slot has claimed it for Celery's failure path
 local budget = require('budget')
-local clock = require('clock')
 local finished = require('finished')
 local hooks = require('hooks')
-local ids = require('ids')
 local jobs = require('jobs')
 local messages = require('messages')
 local reservations = require('reservations')
@@ -90,7 +88,7 @@ function failed_jobs.add(reservation, job, failure, stats_entry)
   end
   jobs.file(job, models.RecordState.FAILED, clock.precise_ms)
   if failure.stops then
-    subqueues.stop_sequence(queue, job.priority, (ids.parse_subqueue(job.subqueue)), ids.failure(job.ref))
+    subqueues.stop_sequence(job, ids.failure(job.ref))
   end
   if failure.cause == models.FailureCause.REPORTED then
     failed_jobs.keep(job, true)

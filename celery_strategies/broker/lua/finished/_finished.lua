@@ -1,8 +1,5 @@
 -- Keep the records of failed and succeeded jobs, and drop those that exceed the retention. See _retention.lua.
-local clock = require('clock')
-local commands = require('commands')
 local hooks = require('hooks')
-local ids = require('ids')
 local jobs = require('jobs')
 local messages = require('messages')
 local reservations = require('reservations')

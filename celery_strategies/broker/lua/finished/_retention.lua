@@ -13,7 +13,6 @@
 --
 -- A queue's state hash has the payload bytes of each kind. For each kind, one sorted set has the estimated memory of
 -- each queue, and under the member TOTAL their sum, negated so that it sorts first.
-local clock = require('clock')
 local jobs = require('jobs')
 local memory = require('memory')
 

@@ -3,7 +3,6 @@
 -- ARGV: prefix, the worker's time (Unix ms), duration of the first claim (ms), queue, ...
 -- Returns: {reference, record, message, the Redis time (Unix ms)}, or nil if no failed job can be claimed
 -- Safe to repeat: a claim whose reply is lost expires.
-local clock = require('clock')
 local failed_jobs = require('failed_jobs')
 local jobs = require('jobs')
 

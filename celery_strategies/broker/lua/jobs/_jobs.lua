@@ -21,10 +21,7 @@
 --
 -- Both hashes have a job under its reference, which in Lua is the field `ref`. That is the task id. Ids repeat, as in a
 -- retry. So if the id is taken, the reference is '<id>\0<stamp>', and the sorted set `repeats` lists it.
-local clock = require('clock')
-local commands = require('commands')
 local hooks = require('hooks')
-local ids = require('ids')
 local messages = require('messages')
 
 local jobs = {}

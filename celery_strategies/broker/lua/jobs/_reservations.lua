@@ -22,8 +22,6 @@
 --   charged_at     when the job has last used a turn to keep its slot (ms); see _preemption.lua
 --   suspect, isolated   see admit_suspect.lua
 -- Until the job is acked early, the worker's hash also has a field that is named by the delivery tag.
-local clock = require('clock')
-local commands = require('commands')
 local hooks = require('hooks')
 local jobs = require('jobs')
 
@@ -105,9 +103,7 @@ end
 function reservations.end_job(reservation, stats_entry, keep_succeeded)
   hooks.notify('on_ended', reservation)
   local is_kept = keep_succeeded and keep_succeeded ~= '0' and stats_entry:find('^%d+ succeeded:')
-  local job = is_kept
-    and not require('ids').parse_broadcast_queue(reservation.queue)
-    and reservations.get_job(reservation)
+  local job = is_kept and not ids.parse_broadcast_queue(reservation.queue) and reservations.get_job(reservation)
   if not job then
     jobs.delete(reservation.job)
   end

@@ -5,7 +5,6 @@
 --   then for each of those messages: the index of its list from 0, the number of messages before it, message}
 -- Safe to repeat: it changes nothing.
 local budget = require('budget')
-local commands = require('commands')
 local jobs = require('jobs')
 
 local NEWEST = 20

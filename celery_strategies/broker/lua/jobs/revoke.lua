@@ -3,7 +3,6 @@
 -- ARGV: prefix, time to live (seconds), the most ids to keep, 1 to renew an earlier revoke of an id, task id, ...
 -- Returns: nil
 -- Safe to repeat: the call only overwrites state.
-local clock = require('clock')
 local jobs = require('jobs')
 local memory = require('memory')
 

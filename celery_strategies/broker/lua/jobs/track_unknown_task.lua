@@ -2,7 +2,6 @@
 -- ARGV: prefix, delivery tag, task name (as a JSON string), grace period (ms)
 -- Returns: the milliseconds waited so far, or nil if the grace period is over and no worker of the queue knows the task
 -- Safe to repeat: the call only records the time.
-local clock = require('clock')
 local jobs = require('jobs')
 local reservations = require('reservations')
 

@@ -1,6 +1,4 @@
 -- Change the rules and pauses of limits.
-local clock = require('clock')
-local commands = require('commands')
 local limits = require('limits')
 
 local limit_rules = {}

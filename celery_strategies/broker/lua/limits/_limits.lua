@@ -3,10 +3,7 @@
 -- A subqueue whose limit has no capacity is blocked, and joins the limit's wait list in its queue. When the limit has
 -- capacity again, the first waiter of each queue is unblocked. Nothing is reserved for a waiter, so a worker that dies
 -- before fetching holds up no other worker.
-local clock = require('clock')
-local commands = require('commands')
 local fair_share = require('fair_share')
-local ids = require('ids')
 local queues = require('queues')
 local running = require('running')
 local wait_lists = require_lazily('wait_lists')

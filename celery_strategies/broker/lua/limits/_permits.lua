@@ -9,9 +9,6 @@
 --
 -- A freed permit leaves the job's reference in `last_holder`, and the limit's next start deletes that. So a job can
 -- tell whether its lock has been another's: see acquire_limits.lua.
-local clock = require('clock')
-local commands = require('commands')
-local ids = require('ids')
 local limits = require('limits')
 local queues = require('queues')
 local running = require('running')

@@ -3,9 +3,6 @@
 -- The hash `plans` has JSON for each tenant: `concurrency` or `percent` (neither if the plan was lifted), the `time`
 -- (ms) at which the producer determined it, and when any message last had a plan, as `seen_at`. The field NO_TENANT has
 -- an operator's default rule. The hash has no expiry, so that a `volatile-*` policy cannot lift a limit.
-local clock = require('clock')
-local decode = require('commands').decode
-local ids = require('ids')
 local limits = require_lazily('limits')
 local messages = require('messages')
 local queues = require('queues')
@@ -61,7 +58,7 @@ end
 
 -- Store a result of read(), unless a newer plan is stored. A change unblocks the tenant for the current fetch.
 function plans.record(tenant, plan, options)
-  local stored = decode(call('HGET', keys.plans, tenant), keys.plans)
+  local stored = commands.decode(call('HGET', keys.plans, tenant), keys.plans)
   plan = get_newer(plan, stored)
   plan.seen_at = clock.now_ms
   call('HSET', keys.plans, tenant, cjson.encode(plan))
@@ -79,7 +76,7 @@ end
 function plans.sweep()
   local entries = call('HRANDFIELD', keys.plans, SWEEP_SIZE, 'WITHVALUES')
   for i = 1, #entries, 2 do
-    local limit_id, seen_at = ids.overall_limit(entries[i]), (decode(entries[i + 1], keys.plans) or {}).seen_at
+    local limit_id, seen_at = ids.overall_limit(entries[i]), (commands.decode(entries[i + 1], keys.plans) or {}).seen_at
     local is_old = seen_at and clock.now_ms - seen_at > RETENTION_MS
     if is_old and require('running').count(limit_id) + call('EXISTS', keys.blocked_queues(limit_id)) == 0 then
       call('HDEL', keys.plans, entries[i])

@@ -8,9 +8,7 @@
 --
 -- An unblocked waiter still needs a slot, and the limit does not stand idle until it has one. A waiter therefore *lags*
 -- if the virtual time has passed its position. It then does not wait for its tenant's turn.
-local clock = require('clock')
 local fair_share = require('fair_share')
-local ids = require('ids')
 local queues = require('queues')
 local running = require('running')
 

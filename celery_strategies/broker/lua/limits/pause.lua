@@ -3,7 +3,6 @@
 -- ARGV: prefix, limit id, end of the pause (Unix time in ms), task name (only for a task)
 -- Returns: nil
 -- Safe to repeat: the call only overwrites state.
-local ids = require('ids')
 local limit_rules = require('limit_rules')
 local queues = require('queues')
 

@@ -3,8 +3,6 @@
 -- ARGV: prefix, worker id, cursor (0 at first)
 -- Returns: {the next cursor, which is 0 after the last batch; the number of corrections to the running jobs}
 -- Safe to repeat: the result depends only on the reservations and the time.
-local clock = require('clock')
-local ids = require('ids')
 local limits = require('limits')
 local queues = require('queues')
 local reservations = require('reservations')

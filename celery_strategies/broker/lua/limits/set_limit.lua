@@ -2,8 +2,6 @@
 -- ARGV: prefix, limit id, rule (JSON: LimitRule), source ('default', 'override' or 'cleared')
 -- Returns: nil
 -- Safe to repeat: the call only overwrites state.
-local commands = require('commands')
-local ids = require('ids')
 local limit_rules = require('limit_rules')
 local queues = require('queues')
 

@@ -3,7 +3,6 @@
 -- ARGV: prefix, delivery tag, limit id, cost
 -- Returns: nil
 -- Safe to repeat: the second call finds no difference.
-local ids = require('ids')
 local jobs = require('jobs')
 local limits = require('limits')
 local reservations = require('reservations')

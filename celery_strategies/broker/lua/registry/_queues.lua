@@ -1,7 +1,4 @@
 -- Queue options (QueueOptions in `models`), and wakeups for idle workers.
-local commands = require('commands')
-local ids = require('ids')
-
 local queues = {}
 
 -- Return the options of a queue, or nil for a plain queue, which has only Kombu's lists. Invalid options are reported,

@@ -1,7 +1,4 @@
 -- Read what heartbeats have stored about the workers. _registration.lua and heartbeat.lua write it.
-local clock = require('clock')
-local commands = require('commands')
-
 local workers = {}
 
 -- How many of a queue's workers are searched for a free slot.

@@ -1,8 +1,6 @@
 -- Look at the waiting jobs of a queue as a whole, or delete them.
-local commands = require('commands')
 local fair_share = require('fair_share')
 local hooks = require('hooks')
-local ids = require('ids')
 local jobs = require('jobs')
 local limits = require('limits')
 local scheduled = require_lazily('scheduled')

@@ -1,9 +1,7 @@
 -- Give new messages their records, and sort them by tenant. Producers write only to Kombu's lists, so that stock
 -- producers keep working.
 local budget = require('budget')
-local commands = require('commands')
 local fair_share = require('fair_share')
-local ids = require('ids')
 local jobs = require('jobs')
 local messages = require('messages')
 local queues = require('queues')

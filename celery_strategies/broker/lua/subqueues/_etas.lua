@@ -4,9 +4,7 @@
 -- This is only a shortcut for wait_for_eta() in execution/admission.py. A message that is unusual in any way ends the
 -- run, and is left to a slot.
 local budget = require('budget')
-local commands = require('commands')
 local hooks = require('hooks')
-local ids = require('ids')
 local jobs = require('jobs')
 local messages = require('messages')
 local scheduled = require('scheduled')

@@ -20,14 +20,14 @@ end
 -- Note the subqueue in which a job waits for its `rate_limit`.
 function stock.note_prefetch(queue, priority, subqueue)
   if stock.is_working() then
-    call('HSET', keys.state(queue), 'prefetch', require('ids').waiter(priority, subqueue))
+    call('HSET', keys.state(queue), 'prefetch', ids.waiter(priority, subqueue))
   end
 end
 
 -- Return whether that subqueue is so long that fetches must not read the queue's lists.
 function stock.is_prefetch_full(queue)
   local waiter = call('HGET', keys.state(queue), 'prefetch')
-  local count = waiter and require('subqueues').get_length(queue, require('ids').parse_waiter(waiter))
+  local count = waiter and require('subqueues').get_length(queue, ids.parse_waiter(waiter))
   return count and stock.needs_backlog(queue, count)
 end
 

@@ -4,10 +4,8 @@
 -- for. A subqueue is a sorted set of references, whose scores are consecutive positions. Jobs that have come due or
 -- were requeued go first, and have scores below DUE_BELOW.
 local budget = require('budget')
-local commands = require('commands')
 local fair_share = require('fair_share')
 local hooks = require('hooks')
-local ids = require('ids')
 local jobs = require('jobs')
 local limits = require_lazily('limits')
 local queues = require('queues')
@@ -78,9 +76,10 @@ function subqueues.stops_at_failure(reservation)
   return reservation.ordered and (queues.get_options(reservation.queue) or {}).stop_at_failure
 end
 
--- Stop an ordered sequence. `cause` is ids.failure() of a job, or while the job's worker is missing its delivery tag.
-function subqueues.stop_sequence(queue, priority, tenant, cause)
-  call('HSET', keys.state(queue), stopped_field(priority, tenant), cause)
+-- Stop the ordered sequence of a record or a reservation. `cause` is ids.failure() of the job, or while the job's
+-- worker is missing its delivery tag.
+function subqueues.stop_sequence(job, cause)
+  call('HSET', keys.state(job.queue), stopped_field(job.priority, (ids.parse_subqueue(job.subqueue))), cause)
 end
 
 -- Let an ordered sequence go on if it was stopped with this `cause`, and return whether it was.

@@ -5,7 +5,6 @@
 --   ended
 -- Safe to repeat: each call moves the next batch.
 local classifier = require('classifier')
-local commands = require('commands')
 local queues = require('queues')
 local reservations = require('reservations')
 

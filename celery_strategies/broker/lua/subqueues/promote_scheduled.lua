@@ -2,6 +2,7 @@
 -- ARGV: prefix, the worker's time (Unix ms), worker id (optional), queue, ...
 -- Returns: {milliseconds until the worker must call again, or nil if nothing is scheduled; 1 if the outbox has jobs}
 -- Safe to repeat: each call promotes the next batch.
+
 -- Queues are checked in groups of this size, because most have nothing scheduled.
 local GROUP_SIZE = 16
 
@@ -22,8 +23,6 @@ if #candidates == 0 then
 end
 
 local classifier = require('classifier')
-local clock = require('clock')
-local ids = require('ids')
 local limit_rules = require('limit_rules')
 local limits = require('limits')
 local scheduled = require('scheduled')

@@ -4,9 +4,7 @@
 -- ARGV: prefix, queue, priority, ZSCAN cursor ('0' to begin)
 -- Returns: the next cursor, which is '0' after the last batch
 -- Safe to repeat: a subqueue is unblocked only if its limit has capacity.
-local clock = require('clock')
 local fair_share = require('fair_share')
-local ids = require('ids')
 local limits = require('limits')
 local queues = require('queues')
 local subqueues = require('subqueues')

@@ -1,5 +1,4 @@
 -- Keep the stored options of a queue equal to those that its living workers declare when they register.
-local commands = require('commands')
 local queues = require('queues')
 
 local declarations = {}

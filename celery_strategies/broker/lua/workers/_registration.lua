@@ -7,8 +7,6 @@
 --   standby                       the queues on which it is a standby
 --   single_active                 its queues with a single active consumer
 --   competitors                   the most other consumers that any of its queues has
-local clock = require('clock')
-local commands = require('commands')
 local declarations = require('declarations')
 local limits = require_lazily('limits')
 local locks = require('locks')

@@ -8,8 +8,6 @@
 --   repeated with the description: 'describe', or 'describe tasks' if that must include the task names.
 -- Errors: LAYOUT if the data layout has an unknown version
 -- Safe to repeat: the call only overwrites state.
-local clock = require('clock')
-local commands = require('commands')
 local layout = require('layout')
 local workers = require('workers')
 

@@ -6,7 +6,6 @@
 -- Safe to repeat: the call only records the current state.
 local backlog = require('backlog')
 local budget = require('budget')
-local clock = require('clock')
 local finished = require('finished')
 local hooks = require('hooks')
 local limits = require('limits')

@@ -10,9 +10,7 @@
 -- Safe to repeat: call it until it returns nil.
 local backlog = require('backlog')
 local budget = require('budget')
-local clock = require('clock')
 local failed_jobs = require('failed_jobs')
-local ids = require('ids')
 local limits = require('limits')
 local queues = require('queues')
 local reservations = require('reservations')
