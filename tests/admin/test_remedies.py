@@ -42,7 +42,9 @@ def remedy(app, monkeypatch):
         ("appendonly", "no", "set appendonly to yes", "yes"),
     ],
 )
-def test_a_setting_of_redis(app, start_redis, remedy, setting, wrong, hint, right):
+def test_changing_a_setting_of_redis_as_advised_ends_the_finding(
+    app, start_redis, remedy, setting, wrong, hint, right
+):
     checks.register("server")(checks.server.check_persistence)
     server = start_redis()
     server.client.config_set(setting, wrong)
@@ -55,7 +57,7 @@ def test_a_setting_of_redis(app, start_redis, remedy, setting, wrong, hint, righ
     ("denied", "hint"),
     [("info", "allow INFO"), ("ltrim", "allow all commands"), ("bzpopmin", "BZPOPMIN")],
 )
-def test_a_permission(app, start_redis, remedy, denied, hint):
+def test_granting_a_permission_as_advised_ends_the_finding(app, start_redis, remedy, denied, hint):
     server = start_redis()
     app.conf.broker_url = server.url
     server.client.execute_command("ACL", "SETUSER", "default", f"-{denied}")
@@ -111,7 +113,7 @@ def test_a_restart_with_the_same_settings(app, make_worker, remedy, settings):
 @pytest.mark.parametrize(
     "target", ["--queue jobs", "--task work", "--tenant '-a b'", "--queue jobs --tenant '-a b'"]
 )
-def test_resuming(make_worker, command, send, log, remedy, target):
+def test_resuming_as_advised_ends_the_finding(make_worker, command, send, log, remedy, target):
     worker = make_worker(strategies_fair_share=True)
     command(f"pause {target}")
     send("a", tenant="-a b")
@@ -225,7 +227,9 @@ def test_raising_a_limit_that_a_tenant_uses_up(
         assert web1.acquire(web1.fetch(1), limit)
 
 
-def test_the_same_priority_levels(app, redis, send, log, make_worker, remedy):
+def test_matching_the_priority_levels_as_advised_ends_the_finding(
+    app, redis, send, log, make_worker, remedy
+):
     send("a")
     redis.client.rename("jobs", "jobs\x06\x162")  # As by a producer with more levels.
     with remedy("strategies_priority_levels"):

@@ -143,7 +143,7 @@ def test_a_due_job_of_an_idle_tenant_brings_its_limit(fleet, clock, publish):
         ("", 1),
     ],
 )
-def test_precedence(fleet, publish, sources, expected):
+def test_the_most_specific_source_sets_a_tenants_limit(fleet, publish, sources, expected):
     sources = sources.split()
     named = {"a": LimitRule(3)} if "named" in sources else {}
     options = replace(FAIR, tenant_limits=named, tenant_default_limit=LimitRule(1))

@@ -67,7 +67,7 @@ def expect(history, rule, *, unless):
     assert history.check() == (set() if unless else {rule})
 
 
-def test_span_arithmetic():
+def test_spans_are_subtracted_and_skipped():
     spans = [Span(1, 3), Span(2, 4), Span(6, 7)]
     assert subtract(Span(0, 8), spans) == [(0, 1), (4, 6), (7, 8)]
     assert (advance(0, 2, spans), advance(8, -2, spans)) == (5, 5)
@@ -153,7 +153,7 @@ def test_a_retry_is_doubled_only_if_it_was_published_during_an_outage():
 
 @pytest.mark.parametrize(("part", "bar"), [("child", 1), ("main", 1), ("container", 5)])
 @pytest.mark.parametrize("excess", [-0.1, 0.1])
-def test_recovery_bars(part, bar, excess):
+def test_a_recovery_beyond_its_time_is_a_violation(part, bar, excess):
     history = Builder(measure_recovery=True).publish("a").run("a", 0).kill(1, part)
     expect(history.run("a", 1 + bar + excess, 9, "w2"), "G2 recovery", unless=excess < 0)
 

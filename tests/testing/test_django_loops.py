@@ -14,7 +14,7 @@ from tests.support.worker import PYTHONPATH
 
 
 @pytest.mark.slow
-def test_querysets_and_transactions(tmp_path):
+def test_loops_resume_over_querysets_and_respect_transactions(tmp_path):
     shutil.copy(Path(__file__).with_name("django_loops.py"), tmp_path / "test_loops.py")
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:celery", "-p", "no:docker_tools"]
     env = {**os.environ, "PYTHONPATH": PYTHONPATH}

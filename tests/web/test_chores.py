@@ -80,7 +80,7 @@ def test_cancel_a_running_job_and_then_terminate_it(page, app, redis, send, star
     wait_until(lambda: app.backend.get_state("long") == "REVOKED", "the job is terminated")
 
 
-def test_pause_one_task(page, send, start_worker, log):
+def test_an_operator_pauses_one_task(page, send, start_worker, log):
     start_worker("jobs", pool="threads")
     page.open()
     page.click("Tasks")
