@@ -82,7 +82,7 @@ def test_workers_clean_up_what_cannot_expire(fleet: Fleet, clock):
     fleet.debounce("first")
     fleet.debounce("latest")
     fleet.client.delete(KEYS.scheduled("jobs"))
-    keys = KEYS.limit(LimitId.for_tenant("jobs", "a")), KEYS.revoked, KEYS.unique("ab")
+    keys = KEYS.limit(LimitId.for_tenant("jobs", "a")), KEYS.revoked, KEYS.root + "unique:ab"
     for seconds, remaining in ((59, 3), (2, 2), (REVOKE_GRACE + 8 * DAY, 0)):
         clock.advance(seconds)
         fleet.store.maintain_queues([QueueSpec("jobs")])
