@@ -8,8 +8,11 @@ PYTEST_DONT_REWRITE: pytest would otherwise warn if a package with a plugin is i
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from importlib import import_module
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+from celery import Celery
 
 from celery_strategies.errors import (
     CheckpointError,
@@ -22,13 +25,14 @@ from celery_strategies.errors import (
     StrategiesError,
     UniqueKeyError,
 )
-from celery_strategies.patches import install, setup
 from celery_strategies.publishing.batch import publish
 from celery_strategies.publishing.current import current_tenant, tenant
 from celery_strategies.publishing.limits import limit, limits_concurrency
 from celery_strategies.publishing.middleware import tenant_middleware
 from celery_strategies.publishing.tenant import NO_TENANT, Publication, Tenant
+from celery_strategies.settings.loader import DEFAULTS_KEY, RECOMMENDED
 from celery_strategies.unique.declarations import debounce, unique
+from celery_strategies.upstream import patches
 from celery_strategies.version import __version__
 
 if TYPE_CHECKING:
@@ -92,10 +96,38 @@ _LAZY_IMPORTS = {
 }
 
 
+def setup(app: Celery, *, tenant: Callable[[Any], object] | str | bool | None = None) -> None:
+    """Turn on fair share, with `strategies_strategy = "least_busy"` and `strategies_fair_share_by = "time"`.
+
+    These are defaults, which the app's configuration overrides. Call this where the app is created, before or after
+    `config_from_object`. It does not load the configuration. If queues have ranks, the strategy stays `priority`.
+
+    From then on, Kombu's `queue_declare` counts the whole backlog, and the app's `revoke()` needs no running worker.
+
+    Args:
+        app: The Celery app.
+        tenant: Assigned to `strategies_fair_share`: a function that returns the tenant of a `Publication`, its import
+            path, or False for an app without tenants. Omit it if `tenant()` blocks or headers name the tenants.
+
+    Example:
+        ```python
+        celery_strategies.setup(app, tenant=lambda job: job.argument("customer"))
+        ```
+    """
+    patches.apply_once(patches.When.SETUP)
+    changes: dict[str, object] = {DEFAULTS_KEY: RECOMMENDED}
+    if tenant is not None:
+        changes["strategies_fair_share"] = tenant
+    app.conf.update(changes)
+    # A later config_from_object() discards the changes to a loaded configuration.
+    if app.configured:  # type: ignore[attr-defined]
+        app.on_after_configure.connect(lambda **_: app.conf.update(changes), weak=False)
+
+
 def __getattr__(name: str) -> object:
     if name in _LAZY_IMPORTS:
         return getattr(import_module(_LAZY_IMPORTS[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-install()
+patches.install()

@@ -21,7 +21,7 @@ from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.tenant import call_resolver
 from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict
 from celery_strategies.settings import Settings
-from celery_strategies.upstream import has_queue_selection
+from celery_strategies.upstream.app import has_queue_selection
 
 if TYPE_CHECKING:
     from celery.worker.consumer import Consumer

@@ -77,7 +77,7 @@ def _on_app_loaded(app: Any, command: str | None) -> None:
     # Celery looks for the green pools in sys.argv too.
     selects_pool = re.search(rf" (-P ?|--pool[ =]){POOL_ALIAS}\b", " ".join(sys.argv))
     if selects_pool or PACKAGE in sys.modules:
-        from celery_strategies.patches import add_worker_options
+        from celery_strategies.upstream.patches import add_worker_options
 
         add_worker_options()
 

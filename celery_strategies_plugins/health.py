@@ -4,7 +4,7 @@ It runs every few seconds in each container, so it imports only modules that are
 double its cost in an image without compiled files, such as ``python:slim``.
 """
 
-import _socket
+import _socket  # noqa: PLC2701
 import sys
 
 #: Seconds to wait for the answer. A sidecar that has crashed is replaced sooner.

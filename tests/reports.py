@@ -337,7 +337,7 @@ REPORTS: list[tuple[str, ...]] = [
         "A change in a library's private names fails a test, in each version that tox runs.",
         "tests/upstream/test_worker.py::test_a_consumer_tracks_its_queues_and_delivers_through_the_overridden_callback",
         "tests/upstream/test_broker.py::test_the_socket_and_the_parsers_buffer_are_accessible",
-        "tests/upstream/test_publishing.py::test_captured_messages_match_what_kombu_writes",
+        "tests/upstream/test_app.py::test_captured_messages_match_what_kombu_writes",
     ),
     (
         "python-redis-lock#85, cozy-stack PR#4911",

@@ -13,7 +13,6 @@ from kombu.transport.redis import Channel, SentinelTransport
 from redis.connection import AbstractConnection
 from redis.exceptions import ClusterCrossSlotError, ClusterDownError, MovedError, RedisError
 
-from celery_strategies.broker import upstream
 from celery_strategies.broker.connection import ConnectFailed, RedisConnection
 from celery_strategies.broker.constants import LAYOUT_ERROR, LAYOUT_VERSION
 from celery_strategies.broker.events import EventBuffer
@@ -21,6 +20,7 @@ from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import ImproperlyConfigured, unsupported_broker
 from celery_strategies.settings import Settings
+from celery_strategies.upstream import broker as upstream
 
 T = TypeVar("T")
 

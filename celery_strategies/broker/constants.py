@@ -142,7 +142,5 @@ UNREGISTER_BATCH_SIZE = 25
 #: The jobs that one call deletes in a purge.
 PURGE_BATCH_SIZE = 250
 
-#: The URL schemes of a cluster, and whether each uses TLS.
-CLUSTER_SCHEMES = {"redis-cluster": False, "valkey-cluster": False, "rediss-cluster": True}
 #: The concurrency header that lifts a tenant's plan.
 DEFAULT_PLAN = "default"

@@ -6,7 +6,7 @@ from typing import Any
 
 from kombu import Connection
 
-from celery_strategies.broker import upstream
+from celery_strategies.upstream import broker as upstream
 
 
 class EventBuffer:

@@ -1,7 +1,4 @@
-"""Let a worker declare its queues on a full Redis, so that it can start and drain the server.
-
-Kombu's private names here are pinned by ``tests/broker/test_full_redis.py``.
-"""
+"""Let a worker declare its queues on a full Redis, so that it can start and drain the server."""
 
 from __future__ import annotations
 
@@ -15,6 +12,7 @@ from celery_strategies.broker.connection import ResponseError, is_out_of_memory
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.publish import get_plain_client
 from celery_strategies.broker.scripts import load_script
+from celery_strategies.upstream import broker as upstream
 
 
 def write_even_if_full(channel: Any, command: str, key: str, *arguments: str) -> Any:
@@ -51,9 +49,9 @@ def allow_declarations_when_full(connection: Connection) -> Connection:
 def _patch_channel(channel: Any) -> Any:
     """Give each of a channel's methods that a full Redis refuses a fallback, once. Return the channel."""
     fallbacks: list[tuple[object, str, Callable[..., object]]] = [
-        (channel, "_size", _count),
-        (channel, "_queue_bind", _bind),
-        (channel, "_delete", _delete),
+        (channel, upstream.COUNT_METHOD, _count),
+        (channel, upstream.BIND_METHOD, _bind),
+        (channel, upstream.DELETE_METHOD, _delete),
         (channel, "maybe_refresh_binding_expiry", _skip),
         (channel.qos, "restore_visible", _skip),
     ]
@@ -79,15 +77,9 @@ def _skip(*_: object) -> None:
     """Leave out work that Kombu repeats periodically."""
 
 
-def _get_lists(channel: Any, queue: str) -> list[str]:
-    """Return the keys of a queue's lists."""
-    prefix = channel.global_keyprefix
-    return [prefix + channel._q_for_pri(queue, each) for each in channel.priority_steps]
-
-
 def _count(channel: Any, queue: str) -> int:
     """Return the number of messages in a queue."""
-    return sum(map(get_plain_client(channel).llen, _get_lists(channel, queue)))
+    return sum(map(get_plain_client(channel).llen, upstream.get_lists(channel, queue)))
 
 
 def _bind(channel: Any, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
@@ -96,7 +88,7 @@ def _bind(channel: Any, exchange: str, routing_key: str, pattern: str, queue: st
     Those that expire are for events and remote control. Events and commands arrive without one, and a full Redis
     takes no replies.
     """
-    if queue in getattr(channel, "_expires", ()):
+    if upstream.has_expiry(channel, queue):
         return
     member = channel.sep.join([routing_key or "", pattern or "", queue or ""])
     for name in ("keyprefix_queue", "keyprefix_binding_permanent"):
@@ -107,4 +99,4 @@ def _bind(channel: Any, exchange: str, routing_key: str, pattern: str, queue: st
 
 def _delete(channel: Any, queue: str, *_: object) -> None:
     """Delete a queue's messages. Kombu has removed the binding before its transaction."""
-    get_plain_client(channel).delete(*_get_lists(channel, queue))
+    get_plain_client(channel).delete(*upstream.get_lists(channel, queue))

@@ -11,7 +11,6 @@ from functools import partial
 
 import hiredis
 
-from celery_strategies.broker import upstream
 from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.connection import (
     Command,
@@ -22,6 +21,7 @@ from celery_strategies.broker.connection import (
 )
 from celery_strategies.broker.models import Marker, QueueSpec
 from celery_strategies.broker.store import Store
+from celery_strategies.upstream import broker as upstream
 
 #: Seconds for which one ``BZPOPMIN`` blocks. The next one puts the worker at the end of the line.
 BLOCK_SECONDS = 30

@@ -22,7 +22,7 @@ from kombu.utils.encoding import bytes_to_str
 
 from celery_strategies.broker.connect import Broker, get_bare_options
 from celery_strategies.broker.events import EventBuffer
-from celery_strategies.broker.upstream import RESP2_OPTIONS
+from celery_strategies.upstream.broker import RESP2_OPTIONS
 
 logger = logging.getLogger(__name__)
 

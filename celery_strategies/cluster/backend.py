@@ -1,7 +1,6 @@
 """The result backend for ``redis-cluster://``.
 
-Results are spread over all shards by their task id, and the keys of a chord by its group id. Celery's private names
-here are pinned by ``tests/cluster/test_upstream.py``.
+Results are spread over all shards by their task id, and the keys of a chord by its group id.
 """
 
 from __future__ import annotations
@@ -18,10 +17,10 @@ from celery.backends import redis as celery_redis
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.url import maybe_sanitize_url
 
-from celery_strategies.broker.constants import CLUSTER_SCHEMES
 from celery_strategies.cluster.clients import RoutingClient, skipping_unavailable
 from celery_strategies.cluster.nodes import Cluster
 from celery_strategies.cluster.transport import parse_seeds
+from celery_strategies.settings import CLUSTER_SCHEMES
 
 #: The shortest time between two polls of the results that a process waits for, in seconds.
 POLL_INTERVAL = 1

@@ -22,9 +22,9 @@ from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.publish import get_channel_keys, get_plain_client
 from celery_strategies.broker.scripts import get_templates
-from celery_strategies.cluster.control import REVOKE_RETENTION
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.publishing.sender import get_used_priorities
+from celery_strategies.upstream.worker import REVOKE_RETENTION
 
 logger = logging.getLogger(__name__)
 

@@ -23,11 +23,10 @@ from celery_strategies.broker.store import Store
 from celery_strategies.cluster.routes import validate_override
 from celery_strategies.cluster.stores import Partitions, PartitionStore
 from celery_strategies.settings import parse_limit_rule
+from celery_strategies.upstream.worker import REVOKE_RETENTION
 
 logger = get_logger(__name__)
 
-#: For how many seconds, and up to what number, Redis keeps revoked task ids: the same as a worker does.
-REVOKE_RETENTION = int(state.REVOKE_EXPIRES), state.REVOKES_MAX
 #: In seconds.
 RETRY_DELAY = 1
 #: The key under which an error reply lists the partitions in which the command has nevertheless succeeded.

@@ -14,9 +14,9 @@ from typing import Any
 
 from kombu import Connection
 
-from celery_strategies.broker.constants import CLUSTER_SCHEMES, KEY_ROOT
+from celery_strategies.broker.constants import KEY_ROOT
 from celery_strategies.errors import invalid_setting
-from celery_strategies.settings import validate_partition_name
+from celery_strategies.settings import CLUSTER_SCHEMES, validate_partition_name
 from celery_strategies.settings.models import NEEDS_CLUSTER
 
 #: Has every queue that is not mapped, and also Kombu's bindings, remote control, events and the audit log.

@@ -1,7 +1,6 @@
 """The Kombu transport for ``redis-cluster://``.
 
-A channel is Kombu's own Redis channel in the default partition. Only the lists of mapped queues are elsewhere. Kombu's
-private names here are pinned by ``tests/cluster/test_upstream.py``.
+A channel is Kombu's own Redis channel in the default partition. Only the lists of mapped queues are elsewhere.
 """
 
 from __future__ import annotations
@@ -24,7 +23,6 @@ from kombu.transport import redis as kombu_redis
 from kombu.utils.url import url_to_parts
 
 from celery_strategies.broker.connection import REDIRECT_DELAY, RefusedError
-from celery_strategies.broker.constants import CLUSTER_SCHEMES
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.cluster import routes
 from celery_strategies.cluster.clients import RetryingClient
@@ -39,9 +37,9 @@ from celery_strategies.cluster.partitions import PARTITION_OPTION, PartitionMap,
 from celery_strategies.cluster.pauses import copy_pauses
 from celery_strategies.cluster.placement import place_worker, validate_placement
 from celery_strategies.errors import ImproperlyConfigured
-from celery_strategies.patches import counts_backlog
 from celery_strategies.publishing.tenant import PARTITION_KEY_PROPERTY
-from celery_strategies.settings import Settings
+from celery_strategies.settings import CLUSTER_SCHEMES, Settings
+from celery_strategies.upstream.patches import counts_backlog
 
 logger = logging.getLogger(__name__)
 

@@ -2,8 +2,6 @@
 
 The loop is part of a Kombu consumer mixin, where it replaces Kombu's polling. It has two users. A plain Kombu program
 subclasses the mixin, and so does ``execution.runner.TaskConsumer``, which runs each slot of a Celery worker.
-
-Kombu's private names here are pinned by ``tests/upstream/test_worker.py``.
 """
 
 from __future__ import annotations
@@ -51,6 +49,7 @@ from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import CONSUMER_ATTRIBUTES, load_settings
 from celery_strategies.strategies import Strategy, call_custom_strategy
 from celery_strategies.system import validate_platform
+from celery_strategies.upstream.broker import run_callbacks
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +70,7 @@ class KombuDelivery(Delivery):
         self.mark_started()
         self.start_run()
         try:
-            consumer._receive_callback(self.message)
+            run_callbacks(consumer, self.message)
         except ConnectionLost:
             raise
         except Exception as error:

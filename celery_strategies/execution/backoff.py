@@ -15,7 +15,7 @@ from celery.exceptions import Retry
 
 from celery_strategies.errors import invalid_setting
 from celery_strategies.execution.current import get_current_delivery
-from celery_strategies.upstream import task_stack
+from celery_strategies.upstream.app import task_stack
 from celery_strategies.utils import is_number
 
 #: In seconds. A job that asks for a longer delay fails.

@@ -26,10 +26,11 @@ from celery.exceptions import Reject
 from celery.utils.log import get_logger
 
 from celery_strategies.errors import StrategiesError
-from celery_strategies.execution import django, upstream
+from celery_strategies.execution import django
 from celery_strategies.execution.current import current_delivery
 from celery_strategies.publishing.blocks import HiddenBlocks
-from celery_strategies.upstream import task_stack
+from celery_strategies.upstream import worker as upstream
+from celery_strategies.upstream.app import task_stack
 
 logger = get_logger(__name__)
 

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple, TypeAlias
 
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
-from celery import VERSION as CELERY_VERSION
 from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 from celery.states import REVOKED
@@ -45,7 +44,6 @@ from celery_strategies.consumer.outcomes import (
     Requeued,
 )
 from celery_strategies.errors import truncate_line
-from celery_strategies.execution import upstream
 from celery_strategies.execution.backoff import Backoff, get_max_backoff
 from celery_strategies.execution.current import (
     call_as_current,
@@ -64,13 +62,9 @@ from celery_strategies.execution.failures import (
 from celery_strategies.execution.hooks import RunHooks
 from celery_strategies.execution.hooks import TraceResult as TraceResult
 from celery_strategies.ipc.table import Phase
+from celery_strategies.upstream import worker as upstream
 
 logger = get_logger(__name__)
-
-#: From version 5.7 on, Celery takes the failure path for a rejected job itself.
-REJECT_CAUSE = FailureCause.REPORTED if CELERY_VERSION >= (5, 7) else FailureCause.ERROR
-#: From version 5.7 on, a request turns a task's SystemExit into WorkerLostError itself.
-HANDLES_EXIT = CELERY_VERSION >= (5, 7)
 
 #: Celery's tracer, bound to the arguments of one job.
 Trace: TypeAlias = Callable[[], TraceResult]
@@ -294,11 +288,11 @@ class TaskDelivery(Delivery):
         # Task.retry() raises such a Reject if it cannot publish, on which Celery drops the message.
         reason = vars(error).get("reason") if isinstance(error, Reject) else None
         if isinstance(reason, Exception) and (
-            REJECT_CAUSE is not FailureCause.REPORTED
-            or should_keep_failed(request.task, self.message)
+            not upstream.REPORTS_REJECT or should_keep_failed(request.task, self.message)
         ):
             text, traceback = truncate_line(repr(reason)), describe_failure(value).traceback
-            self.settle(Aborted(f"rejected: {text}", REJECT_CAUSE, traceback))
+            cause = FailureCause.REPORTED if upstream.REPORTS_REJECT else FailureCause.ERROR
+            self.settle(Aborted(f"rejected: {text}", cause, traceback))
         elif is_retry or error is None or isinstance(error, Ignore):
             self.count_as("retried" if is_retry else "succeeded", request.type)
         elif is_expected(request.task, self.raised or error):
@@ -318,7 +312,7 @@ class TaskDelivery(Delivery):
     def _report_escaped(self, error: BaseException) -> None:
         """Tell the request about an exception that has escaped the tracer. Call this while handling the exception."""
         is_exit, is_child = not isinstance(error, Exception), self.slot.is_child_process
-        is_lost = is_exit and not HANDLES_EXIT
+        is_lost = is_exit and not upstream.HANDLES_EXIT
         if is_child and (is_lost or upstream.is_terminating()):
             raise error  # This child ends. The main process settles the message.
         if is_child and is_exit:

@@ -32,7 +32,7 @@ from celery_strategies.broker.models import (
 from celery_strategies.consumer.delivery import build_message
 from celery_strategies.errors import StrategiesError, truncate_line
 from celery_strategies.execution.requests import to_protocol_2, verify_body
-from celery_strategies.upstream import stores_results
+from celery_strategies.upstream.app import stores_results
 
 #: In characters.
 MAX_REASON_LENGTH, MAX_TRACEBACK_LENGTH = 1000, 16_000

@@ -14,7 +14,6 @@ from celery import Celery, signals
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.constants import LAST_ERROR_PROPERTY
 from celery_strategies.broker.models import with_sequence_header
-from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
 from celery_strategies.execution.failures import decode_again, describe_retry
@@ -22,6 +21,7 @@ from celery_strategies.execution.requests import get_arguments
 from celery_strategies.execution.shield import shielded
 from celery_strategies.execution.tasks import get_retry_cause
 from celery_strategies.execution.writes import repeat_backend_writes, repeat_publish
+from celery_strategies.upstream import worker as upstream
 from celery_strategies.utils import override_item
 
 #: While the main process reports the death of a child: what the retry of ``retry_on_worker_lost`` would inherit.
@@ -39,15 +39,7 @@ def override_app(app: Celery) -> Iterator[None]:
         key = get_first_key(app, "worker_cancel_long_running_tasks_on_connection_loss")
         stack.enter_context(override_item(changes, key, False))
         stack.enter_context(override_item(vars(app), "send_task", _wrap_send_task(app)))
-        # Each thread has a backend of its own.
-        create_backend = upstream.get_backend_factory(app)
-        stack.enter_context(
-            override_item(
-                vars(app),
-                "_get_backend",
-                lambda: repeat_backend_writes(create_backend()),
-            )
-        )
+        stack.enter_context(upstream.wrap_new_backends(app, repeat_backend_writes))
         repeat_backend_writes(app.backend)
         # Another worker in this process may connect and disconnect the same function.
         receiver = partial(note_raised_exception)

@@ -20,7 +20,7 @@ from kombu.transport.virtual.base import Message
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import Envelope, RaisedError
 from celery_strategies.consumer.delivery import build_message
-from celery_strategies.execution import upstream
+from celery_strategies.upstream import worker as upstream
 
 
 def verify_body(message: Message) -> Any:

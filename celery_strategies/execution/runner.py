@@ -52,7 +52,7 @@ from celery_strategies.consumer.mixin import StrategyConsumerMixin
 from celery_strategies.consumer.outcomes import Aborted, Discarded, Scheduled
 from celery_strategies.consumer.slot import RETRY_DELAY, Slot
 from celery_strategies.errors import LimitError
-from celery_strategies.execution import coroutines, upstream
+from celery_strategies.execution import coroutines
 from celery_strategies.execution.admission import (
     GATES,
     UNKNOWN_TASK_GATES,
@@ -80,6 +80,7 @@ from celery_strategies.ipc.control_log import (
 )
 from celery_strategies.publishing.limits import get_job_limits, has_limits
 from celery_strategies.settings import Settings
+from celery_strategies.upstream import worker as upstream
 
 logger = get_logger(__name__)
 

@@ -31,6 +31,7 @@ from celery_strategies.execution import coroutines
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery, held_delivery
 from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL
+from celery_strategies.upstream.worker import wrap_clients
 
 logger = get_logger(__name__)
 
@@ -135,13 +136,12 @@ def repeat_publish(app: Celery, send_task: Callable[..., T], /, *args: object, *
 
 def repeat_backend_writes(backend: Any) -> Any:
     """Make an instance of Celery's Redis backend use :func:`repeat_write`, once. Return any backend."""
-    module, attributes = sys.modules.get("celery.backends.redis"), vars(backend)
-    if not module or not isinstance(backend, module.RedisBackend) or "_create_client" in attributes:
+    module = sys.modules.get("celery.backends.redis")
+    if not module or not isinstance(backend, module.RedisBackend):
         return backend
-    create_client, store_result = backend._create_client, backend.store_result
-    backend._create_client = lambda **params: repeat_commands(create_client(**params), repeat_write)
-    if "client" in attributes:
-        repeat_commands(attributes["client"], repeat_write)
+    if not wrap_clients(backend, lambda client: repeat_commands(client, repeat_write)):
+        return backend
+    store_result = backend.store_result
     # Unlike counting a chord's member, storing a state is also safe to repeat if its reply was lost.
     backend.store_result = lambda *args, **kwargs: repeat_write(
         partial(store_result, *args, **kwargs), describe=describe_outage

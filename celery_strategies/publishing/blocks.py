@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any, NamedTuple
 
-from celery_strategies.upstream import task_stack
+from celery_strategies.upstream.app import task_stack
 
 
 class _Entry(NamedTuple):

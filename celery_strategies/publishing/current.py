@@ -19,7 +19,7 @@ from celery_strategies.publishing.tenant import (
     parse_tenant_name,
 )
 from celery_strategies.settings import read_settings
-from celery_strategies.upstream import task_stack
+from celery_strategies.upstream.app import task_stack
 
 #: What a tenant function may return.
 TenantValue: TypeAlias = str | int | UUID | tuple[object, ...] | NoTenant | None

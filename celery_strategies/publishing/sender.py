@@ -33,7 +33,7 @@ from celery_strategies.publishing.tenant import (
 )
 from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict
 from celery_strategies.settings import Settings, read_settings
-from celery_strategies.upstream import TaskSender, override_priority_steps
+from celery_strategies.upstream.app import TaskSender, override_priority_steps
 
 if TYPE_CHECKING:
     from celery.app.amqp import task_message

@@ -31,7 +31,7 @@ from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.declarations import get_signature
 from celery_strategies.publishing.validation import log_unless_strict
 from celery_strategies.settings import Settings, parse_concurrency, validate_name
-from celery_strategies.upstream import task_stack
+from celery_strategies.upstream.app import task_stack
 
 Headers: TypeAlias = dict[str, object]
 #: The message property that keeps jobs together in a queue that is spread over several partitions of a cluster.

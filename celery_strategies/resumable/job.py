@@ -31,7 +31,7 @@ from celery_strategies.broker.store import Store
 from celery_strategies.broker.usage.encoding import encode_yield_entry
 from celery_strategies.consumer.outcomes import Aborted, Ending, Failed, Lost, Outcome, Requeued
 from celery_strategies.errors import CheckpointError, JobCancelled, JobInterrupted, JobYielded
-from celery_strategies.execution import coroutines, upstream
+from celery_strategies.execution import coroutines
 from celery_strategies.execution.coroutines import DONE, Reply
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery, TraceResult
@@ -44,6 +44,7 @@ from celery_strategies.resumable.checkpointer import NO_STATE, Checkpointer, Loo
 from celery_strategies.resumable.models import Checkpoint, Competition, Verdict
 from celery_strategies.resumable.options import get_checkpoint_timeout, get_time_slice
 from celery_strategies.resumable.store import save_checkpoint, yield_job
+from celery_strategies.upstream import worker as upstream
 
 logger = get_logger(__name__)
 

@@ -6,6 +6,7 @@ This package does not connect to Redis, so it can check a configuration before a
 from celery_strategies.settings.loader import load_settings, read_settings
 from celery_strategies.settings.models import (
     ALL_TENANTS,
+    CLUSTER_SCHEMES,
     CONSUMER_ATTRIBUTES,
     DEFAULT_PRIORITY_STEPS,
     MIN_HEARTBEAT_INTERVAL,

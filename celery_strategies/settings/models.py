@@ -46,6 +46,8 @@ MAX_PRIORITY_LEVELS = 10
 
 #: The wildcard that users write for the default limit of a queue's tenants.
 ALL_TENANTS = "*"
+#: The URL schemes of a cluster, and whether each uses TLS.
+CLUSTER_SCHEMES = {"redis-cluster": False, "valkey-cluster": False, "rediss-cluster": True}
 #: The rule in the error for an option of a cluster that is set for a single server.
 NEEDS_CLUSTER = "needs a broker_url that starts with redis-cluster:// or rediss-cluster://"
 #: In seconds. It is also the default.

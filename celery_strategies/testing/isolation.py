@@ -12,6 +12,7 @@ from celery import Celery
 
 from celery_strategies.execution import django
 from celery_strategies.execution.coroutines import CoroutineJob, event_loop, run_blocking
+from celery_strategies.upstream.worker import ORIGINAL_RUN, TRACER
 from celery_strategies.utils import override_item
 
 #: What a remote control command can change in a task.
@@ -39,15 +40,7 @@ def skip_system_checks() -> AbstractContextManager[None]:
 @contextmanager
 def restore_tasks(app: Celery) -> Iterator[None]:
     """Remove the tracers and the wrappers that a worker installs inside the block."""
-    names = (
-        "run",
-        "_orig_run",
-        "update_state",
-        "replace",
-        "retry",
-        "strategies_async",
-        "__trace__",
-    )
+    names = ("run", "update_state", "replace", "retry", "strategies_async", ORIGINAL_RUN, TRACER)
     saved = [
         (vars(task), {name: vars(task)[name] for name in names if name in vars(task)})
         for task in app.tasks.values()

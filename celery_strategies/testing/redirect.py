@@ -1,13 +1,9 @@
-"""Point an existing app at the tests' Redis, and undo that.
-
-``tests/testing/test_redirect.py`` pins the private names of Celery that this needs.
-"""
+"""Point an existing app at the tests' Redis, and undo that."""
 
 from __future__ import annotations
 
 import inspect
 import os
-import threading
 from collections.abc import Iterator, MutableMapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
@@ -16,12 +12,12 @@ from unittest.mock import patch
 from celery import Celery, current_app
 from celery.app import backends
 from celery.backends.redis import RedisBackend
-from celery.local import Proxy
 from kombu import pools
 
 from celery_strategies.admin.client import instances
 from celery_strategies.errors import StrategiesError
 from celery_strategies.execution.overrides import get_first_key
+from celery_strategies.upstream import app as upstream
 from celery_strategies.utils import override_item
 
 #: Settings that describe the way to the real broker, and to the real result backend.
@@ -43,7 +39,7 @@ _redirected: list[Celery] = []
 
 def get_current_app() -> Celery:
     """Return Celery's current app. Raise StrategiesError if the project has not created one."""
-    app = _unwrap(current_app)
+    app = upstream.unwrap_app(current_app)
     if app.main == "default":  # The name of Celery's fallback app.
         raise StrategiesError(
             "no Celery app has been created. Import yours in conftest.py, or return it from a fixture named "
@@ -52,18 +48,13 @@ def get_current_app() -> Celery:
     return app
 
 
-def _unwrap(app: Any) -> Celery:
-    """Return an app, or the app behind a proxy."""
-    return app._get_current_object() if isinstance(app, Proxy) else app
-
-
 @contextmanager
 def redirect_app(app: Celery, socket_path: str) -> Iterator[Celery]:
     """Make an app publish to the Redis on a socket inside the block, and store its results there if it uses Redis.
 
     Any other result backend, such as Django's database, stays as it is. Eager mode is turned off.
     """
-    app = _unwrap(app)
+    app = upstream.unwrap_app(app)
     app.finalize()
     url = f"redis+socket://{socket_path}"
     urls = dict.fromkeys(("broker_url", "broker_read_url", "broker_write_url"), url)
@@ -74,12 +65,10 @@ def redirect_app(app: Celery, socket_path: str) -> Iterator[Celery]:
         **{f"broker_{name}": None for name in BROKER_SETTINGS},
         **{f"redis_{name}": None for name in BACKEND_SETTINGS},
     }
-    caches: dict[str, object] = {"_pool": None, "_backend_cache": None, "_local": threading.local()}
-    if _has_redis_backend(app):
+    if has_redis_backend := _has_redis_backend(app):
         urls["result_backend"] = url
         options = _select_options(app.conf.result_backend_transport_options)
         settings["result_backend_transport_options"] = options
-        caches["backend_cls"] = None
 
     with ExitStack() as stack:
 
@@ -92,18 +81,17 @@ def redirect_app(app: Celery, socket_path: str) -> Iterator[Celery]:
         changes: Any = app.conf.changes
         for name, value in {**urls, **settings}.items():
             override(changes, get_first_key(app, name), value)
-        for name, value in caches.items():
-            override(vars(app), name, value)
-        override(vars(app.amqp), "_producer_pool", None)
+        if has_redis_backend:
+            override(vars(app), "backend_cls", None)
+        stack.enter_context(upstream.forget_connections(app))
         # The sender has read the settings at the app's first publish, and the test may change them.
         override(vars(app.amqp), "send_task_message", None)
         del vars(app.amqp)["send_task_message"]
         for task in app.tasks.values():
-            # The option `backend` of a task becomes a class attribute, which hides Celery's property.
-            for name in ("backend", "_backend"):
+            for name in upstream.TASK_BACKEND_ATTRIBUTES:
                 if isinstance(inspect.getattr_static(task, name, None), RedisBackend):
                     own = RedisBackend(app=app, url=f"socket://{socket_path}")
-                    stack.callback(_close_backend, own)
+                    stack.callback(upstream.close_redis_backend, own)
                     override(vars(task), name, own)
         stack.callback(_disconnect, app, socket_path)
         _close_clients()
@@ -111,7 +99,7 @@ def redirect_app(app: Celery, socket_path: str) -> Iterator[Celery]:
         _redirected.append(app)
         stack.callback(_redirected.remove, app)
         # A shared task publishes through the current app.
-        stack.callback(_unwrap(current_app).set_current)
+        stack.callback(upstream.unwrap_app(current_app).set_current)
         app.set_current()
         yield app
 
@@ -159,13 +147,5 @@ def _disconnect(app: Celery, socket_path: str) -> None:
         # A key describes a connection. There are several if the transport options have changed.
         for key in [key for key in group if socket_path in str(key)]:
             dict.pop(group, key).force_close_all()
-    _close_backend(getattr(vars(app)["_local"], "backend", None) or vars(app)["_backend_cache"])
-
-
-def _close_backend(backend: Any) -> None:
-    """Close the connections of a result backend, if it uses Redis."""
-    if isinstance(backend, RedisBackend):
-        backend.result_consumer.stop()
-        # A result that is collected later would otherwise connect again to unsubscribe.
-        backend.result_consumer._pubsub = None
-        backend.client.connection_pool.disconnect()
+    if isinstance(backend := upstream.get_existing_backend(app), RedisBackend):
+        upstream.close_redis_backend(backend)

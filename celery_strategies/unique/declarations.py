@@ -8,11 +8,11 @@ from typing import Any, Literal, NamedTuple
 
 from celery import Celery
 
-from celery_strategies import patches
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.publishing.declarations import Target, build_decorator, validate_wrappers
 from celery_strategies.settings import Settings
 from celery_strategies.unique.models import UniqueMode
+from celery_strategies.upstream import patches
 from celery_strategies.utils import is_number
 
 #: The attribute of a task function or class that holds its declaration.

@@ -18,7 +18,6 @@ from celery.backends.rpc import RPCBackend
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils.json import dumps
 
-from celery_strategies import upstream
 from celery_strategies.broker.constants import (
     DUE_AT_PROPERTY,
     SENT_AT_PROPERTY,
@@ -32,7 +31,8 @@ from celery_strategies.publishing.declarations import get_declaration, get_signa
 from celery_strategies.settings import read_settings
 from celery_strategies.unique.declarations import UNIQUE_ATTRIBUTE, UniqueDeclaration
 from celery_strategies.unique.models import AWAITED_HEADER, UniqueClaim, UniqueMode
-from celery_strategies.upstream import stores_results
+from celery_strategies.upstream import app as upstream
+from celery_strategies.upstream.app import stores_results
 
 _tenant_headers: WeakKeyDictionary[Celery, tuple[str, str] | None] = WeakKeyDictionary()
 

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from celery import signals
 
-from celery_strategies import upstream
 from celery_strategies.broker.publish import run_script
 from celery_strategies.unique.declarations import has_unique_tasks
 from celery_strategies.unique.models import UniqueClaim
+from celery_strategies.upstream import app as upstream
 
 if TYPE_CHECKING:
     from celery.worker.request import Request

@@ -31,7 +31,7 @@ from celery_strategies.sidecar.health import open_health_socket
 from celery_strategies.strategies import get_strategy_name
 from celery_strategies.system import validate_platform
 from celery_strategies.topics import get_subscription_ranks
-from celery_strategies.worker import upstream
+from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
 from celery_strategies.worker.checks import ChecksStep
 from celery_strategies.worker.locks import RedisLockStep

@@ -14,7 +14,7 @@ from celery_strategies import checks
 from celery_strategies.checks.server import poll_stock_workers
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.settings import Settings
-from celery_strategies.worker import upstream
+from celery_strategies.upstream import worker as upstream
 
 logger = get_logger(__name__)
 

@@ -1,4 +1,4 @@
-"""The main process's task consumer. Kombu's private names here are pinned by ``tests/upstream/test_worker.py``."""
+"""The main process's task consumer."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from celery_strategies import features
 from celery_strategies.cluster.placement import validate_stock_worker
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.settings import POOLS, Settings, load_settings
-from celery_strategies.upstream import consume_priorities
+from celery_strategies.upstream.app import consume_priorities
 from celery_strategies.worker.recorder import Recorder
 
 logger = get_logger(__name__)

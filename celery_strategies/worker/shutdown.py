@@ -28,7 +28,7 @@ from celery_strategies.cluster.stores import get_routing_broker
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.ipc.dormancy import get_interval
 from celery_strategies.ipc.table import WorkerState
-from celery_strategies.worker import upstream
+from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.control import REVOKE_COMMANDS
 
 logger = get_logger(__name__)

@@ -21,8 +21,8 @@ from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.ipc.dormancy import get_interval
 from celery_strategies.ipc.table import WorkerState
+from celery_strategies.upstream import worker as upstream
 from celery_strategies.utils import override_item
-from celery_strategies.worker import upstream
 from celery_strategies.worker.control import (
     ControlHandlers,
     get_task_limits,

@@ -13,9 +13,10 @@ import pytest
 from celery.backends.redis import RedisBackend
 from celery.backends.rpc import RPCBackend
 
-from celery_strategies import Client, JobState, upstream
+from celery_strategies import Client, JobState
 from celery_strategies.admin.jobs import custom_states
 from celery_strategies.admin.jobs.custom_states import Report, parse_report
+from celery_strategies.upstream import app as upstream
 from tests.support.client import Progress, get_progress
 from tests.support.progress import set_checkpoint
 from tests.support.waiting import wait_until

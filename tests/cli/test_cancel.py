@@ -15,8 +15,8 @@ from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
 from celery_strategies.broker.models import Placement, QueueOptions, QueueSpec, RaisedError
 from celery_strategies.broker.operations.audit import iter_audit_log
 from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH, get_time
-from celery_strategies.cluster.control import REVOKE_RETENTION
 from celery_strategies.resumable.models import Checkpoint
+from celery_strategies.upstream.worker import REVOKE_RETENTION
 from tests.support import signing
 from tests.support.client import cancel_job
 

@@ -17,7 +17,7 @@ from celery.bin.worker import worker
 
 from celery_strategies.admin.exporter import HISTOGRAMS, METRICS
 from celery_strategies.cli import strategies
-from celery_strategies.patches import OPTION_GROUP, add_worker_options
+from celery_strategies.upstream.patches import OPTION_GROUP, add_worker_options
 from tests.support.worker import ROOT
 
 REFERENCE = ROOT / "docs" / "reference"

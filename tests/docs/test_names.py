@@ -14,8 +14,8 @@ from celery.bin.celery import celery
 
 from celery_strategies.cli import strategies
 from celery_strategies.cli.jobs import jobs
-from celery_strategies.patches import add_worker_options
 from celery_strategies.settings.validators import VALIDATORS
+from celery_strategies.upstream.patches import add_worker_options
 from tests.docs.page import BLOCK, CLONE, PAGES, extract_code
 from tests.support.worker import ROOT
 

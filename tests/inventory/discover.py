@@ -15,7 +15,7 @@ from celery.worker.control import Panel
 from kombu import Connection
 from kombu.transport import redis, virtual
 
-from celery_strategies.patches import OPTION_GROUP
+from celery_strategies.upstream.patches import OPTION_GROUP
 
 
 def discover() -> dict[str, set[str]]:

@@ -16,7 +16,7 @@ from kombu.serialization import unregister
 
 from celery_strategies import checkpoint, last_checkpoint
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
-from celery_strategies.execution import upstream
+from celery_strategies.upstream import worker as upstream
 
 
 @pytest.fixture

@@ -29,7 +29,7 @@ def test_import_loads_neither_redis_nor_worker_code() -> None:
 def test_worker_options_are_added_once() -> None:
     help_text = run_python(
         "from celery.bin.celery import worker\n"
-        "from celery_strategies.patches import install, add_worker_options\n"
+        "from celery_strategies.upstream.patches import install, add_worker_options\n"
         "for _ in range(2): install(); add_worker_options()\n"
         "print(worker.get_help(worker.make_context('worker', [], resilient_parsing=True)))"
     )

@@ -16,7 +16,7 @@ from typing import Any
 import redis
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
-from celery_strategies.broker.upstream import RESP2_OPTIONS
+from celery_strategies.upstream.broker import RESP2_OPTIONS
 from tests.support.redis_server import RedisServer, free_port
 from tests.support.waiting import wait_until
 

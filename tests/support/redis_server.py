@@ -14,8 +14,8 @@ from pathlib import Path
 
 import redis
 
-from celery_strategies.broker.upstream import RESP2_OPTIONS
 from celery_strategies.testing.server import ServerProcess
+from celery_strategies.upstream.broker import RESP2_OPTIONS
 
 #: Below the kernel's ephemeral range, where any outgoing connection could take the port of a restarting server. So are
 #: the cluster bus ports, which are 10,000 higher.

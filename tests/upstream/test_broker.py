@@ -10,8 +10,8 @@ import pytest
 from redis import Connection
 from redis import connection as connections
 
-from celery_strategies.broker import upstream
 from celery_strategies.broker.events import EventBuffer
+from celery_strategies.upstream import broker as upstream
 from tests.support.redis_server import free_port
 
 #: The first name is that of redis-py 4.

@@ -11,9 +11,9 @@ import pytest
 from celery import Celery
 from celery.worker.control import Panel
 
-from celery_strategies.broker.constants import CLUSTER_SCHEMES
-from celery_strategies.patches import PATCHES, When
+from celery_strategies.settings import CLUSTER_SCHEMES
 from celery_strategies.settings.validators import VALIDATORS
+from celery_strategies.upstream.patches import PATCHES, When
 from celery_strategies.worker.control import OWN_COMMANDS, warn_about_hidden_commands
 from celery_strategies_plugins import command as plugin
 from tests.support.waiting import wait_for_exit, wait_until

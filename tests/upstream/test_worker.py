@@ -17,10 +17,10 @@ from celery.worker.request import Request
 from kombu import Connection, Consumer, Producer, Queue
 from kombu.mixins import ConsumerMixin
 
-from celery_strategies import patches
-from celery_strategies.execution import upstream
-from celery_strategies.upstream import task_stack
-from celery_strategies.worker.upstream import ReentrantMutex, unshare_fanout_queues
+from celery_strategies.upstream import patches
+from celery_strategies.upstream import worker as upstream
+from celery_strategies.upstream.app import task_stack
+from celery_strategies.upstream.worker import ReentrantMutex, unshare_fanout_queues
 from tests.support import signing
 
 

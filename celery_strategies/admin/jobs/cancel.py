@@ -23,8 +23,8 @@ from celery_strategies.broker.connection import ResponseError, is_out_of_memory
 from celery_strategies.broker.constants import DERIVED_ID_PREFIX
 from celery_strategies.broker.operations.editing import Edit, apply_edits
 from celery_strategies.broker.operations.workers import Worker, get_workers
-from celery_strategies.cluster.control import REVOKE_RETENTION
 from celery_strategies.execution.failures import read_request
+from celery_strategies.upstream.worker import REVOKE_RETENTION
 from celery_strategies.utils import batched
 
 #: The pools that cannot interrupt a job from outside.

@@ -21,9 +21,9 @@ from celery import Celery, states
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 
-from celery_strategies import upstream
 from celery_strategies.admin.models import Job
 from celery_strategies.admin.snapshot import JobState
+from celery_strategies.upstream import app as upstream
 from celery_strategies.utils import is_number
 
 logger = logging.getLogger(__name__)

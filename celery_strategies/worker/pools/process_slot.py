@@ -26,7 +26,6 @@ from celery.utils.log import get_logger
 from celery.worker.consumer import Consumer
 from kombu.asynchronous import set_event_loop
 
-from celery_strategies import patches
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
@@ -39,6 +38,7 @@ from celery_strategies.execution.shield import defer
 from celery_strategies.ipc.shared import WorkerConfig
 from celery_strategies.settings import load_settings
 from celery_strategies.strategies import CustomStrategy, Strategy
+from celery_strategies.upstream import patches
 
 logger = get_logger(__name__)
 

@@ -22,7 +22,7 @@ def build_context(servers=1, next_heartbeat_at=math.inf):
 
 @pytest.mark.parametrize(("servers", "is_checked"), [(1, False), (2, True)])
 def test_the_connection_outlasts_a_stall_of_the_only_server(monkeypatch, servers, is_checked):
-    monkeypatch.setattr("celery_strategies.worker.upstream.forget_closed_sockets", Mock())
+    monkeypatch.setattr("celery_strategies.upstream.worker.forget_closed_sockets", Mock())
     node = Mock()
     check_pidbox_health(node, build_context(servers, next_heartbeat_at=-math.inf))
     assert node.channel.connection.cycle.maybe_check_subclient_health.called == is_checked

@@ -1,29 +1,34 @@
-"""The private names of Celery, Kombu and billiard that jobs need.
-
-``tests/upstream/test_worker.py``, ``tests/worker/pools/test_green.py`` and ``tests/neighbours/test_auth.py`` pin them.
-"""
+"""The private names of Celery, Kombu and billiard that workers use, and what differs between Celery's versions."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from billiard import common
-from celery import Celery, Task
+from celery import VERSION, Celery, Task, concurrency
 from celery.app import trace
+from celery.worker import WorkController, state
 from celery.worker.request import Request
 from kombu import serialization
 from kombu.transport.virtual.base import Message
 
-from celery_strategies import patches
-from celery_strategies.upstream import task_stack
+from celery_strategies.upstream import patches
+from celery_strategies.upstream.app import task_stack
+from celery_strategies.utils import override_item
 
 if TYPE_CHECKING:  # Task modules import this one: see worker/selection.py.
     from celery.worker.consumer import Consumer
 
+#: Whether Celery takes the failure path for a rejected job, and turns a task's SystemExit into WorkerLostError.
+REPORTS_REJECT = HANDLES_EXIT = VERSION >= (5, 7)
+#: For how many seconds, and up to what number, a worker keeps revoked task ids. Redis keeps them likewise.
+REVOKE_RETENTION = int(state.REVOKE_EXPIRES), state.REVOKES_MAX
+#: The attributes of a task with its function before ``autoretry_for`` has wrapped it, and with its tracer.
+ORIGINAL_RUN, TRACER = "_orig_run", "__trace__"
 #: Kombu's registry, which the stubs lack.
 _serializers: Any = vars(serialization)["registry"]
 
@@ -58,12 +63,12 @@ def get_unsigned_serializer(name: str) -> str:
 
 def get_function_attribute(task: Task) -> str:
     """Return the name of the attribute with the user's function. ``autoretry_for`` replaces ``run`` by a wrapper."""
-    return "_orig_run" if hasattr(task, "_orig_run") else "run"
+    return ORIGINAL_RUN if hasattr(task, ORIGINAL_RUN) else "run"
 
 
 def is_termination_recorded(request: Request) -> bool:
     """Return whether Celery has stored the outcome of ``request.terminate()`` or ``request.cancel()``."""
-    return any(getattr(request, name) for name in ("_already_revoked", "_already_cancelled"))
+    return request._already_revoked or request._already_cancelled
 
 
 def announce_revoke_once(request: Request) -> None:
@@ -72,32 +77,43 @@ def announce_revoke_once(request: Request) -> None:
     Celery announces a termination after it has signalled the child, and again at the child's exit unless the first
     attempt has ended by then. In a stock worker it has, because one thread does both.
     """
-    announce: Any = getattr(request, "_announce_revoked")  # noqa: B009  # The stubs lack it.
+    announce = request._announce_revoked
     lock = threading.RLock()  # Celery's signal handlers terminate jobs too.
 
     def announce_unless_recorded(*args: object, **kwargs: object) -> None:
         """Wait for an attempt in another thread, and make a new one unless that has stored the state."""
         with lock:
-            if not getattr(request, "_already_revoked"):  # noqa: B009
+            if not request._already_revoked:
                 announce(*args, **kwargs)
 
-    vars(request)["_announce_revoked"] = announce_unless_recorded
+    request._announce_revoked = announce_unless_recorded
 
 
 def discard(request: Request, reason: str) -> None:
     """Record a job as revoked and ack it. Unlike after a revoke, other jobs with the same id still run."""
-    announce: Any = getattr(request, "_announce_revoked")  # noqa: B009  # The stubs lack it.
-    announce(reason, terminated=False, signum=None, expired=False)
+    request._announce_revoked(reason, terminated=False, signum=None, expired=False)
 
 
 def get_chain(request: Request) -> object:
     """Return the later steps of a job's chain, if any."""
-    return getattr(request, "_context").chain  # noqa: B009  # The stubs lack it.
+    return request._context.chain
 
 
-def get_backend_factory(app: Celery) -> Callable[[], Any]:
-    """Return the method with which an app creates the result backend of a thread. Its name is ``_get_backend``."""
-    return getattr(app, "_get_backend")  # noqa: B009  # The stubs lack it.
+def wrap_new_backends(app: Any, wrap: Callable[[Any], Any]) -> AbstractContextManager[None]:
+    """Make an app pass each result backend through *wrap* inside the block. It creates one for each thread."""
+    create_backend = app._get_backend
+    return override_item(vars(app), "_get_backend", lambda: wrap(create_backend()))
+
+
+def wrap_clients(backend: Any, wrap: Callable[[Any], Any]) -> bool:
+    """Make Celery's Redis backend pass its clients through *wrap*. Return False if an earlier call has done so."""
+    if "_create_client" in vars(backend):
+        return False
+    create_client = backend._create_client
+    backend._create_client = lambda **params: wrap(create_client(**params))
+    if "client" in vars(backend):
+        wrap(backend.client)
+    return True
 
 
 #: In a coroutine, or in a thread that works for one: the contents of Celery's stacks, by their storage.
@@ -179,4 +195,75 @@ def disable_prefetch_restore(consumer: Consumer) -> None:
 
 def install_tracer(task: Task, app: Celery, hostname: str) -> None:
     """Build the function through which Celery runs a task's jobs, as its consumer does."""
-    vars(task)["__trace__"] = trace.build_tracer(task.name, task, app.loader, hostname, app=app)
+    vars(task)[TRACER] = trace.build_tracer(task.name, task, app.loader, hostname, app=app)
+
+
+def resolve_auto_concurrency(worker: WorkController) -> None:
+    """Turn ``--concurrency=auto`` (Celery 5.7) into the CPU quota, which Celery does only for its own prefork pool."""
+    if isinstance(worker.concurrency, str) and hasattr(worker, "_resolve_auto_concurrency"):
+        pool_class, worker.pool_cls = worker.pool_cls, concurrency.get_implementation("prefork")
+        worker._resolve_auto_concurrency()
+        worker.pool_cls = pool_class
+
+
+def call_after(
+    consumer: Consumer,
+    method_name: Literal["on_ready", "update_strategies", "reset_rate_limits"],
+    function: Callable[[], None],
+) -> None:
+    """Call *function* whenever a method of the consumer, which may be the app's own, has returned.
+
+    Celery's loops call ``on_ready`` after each connect, and the first call sends ``worker_ready``.
+    The other two make the consumer see changes to the app's tasks.
+    """
+    method = getattr(consumer, method_name)
+
+    def call_both(*args: object, **kwargs: object) -> object:
+        """Call the consumer's method, and then the function."""
+        result = method(*args, **kwargs)
+        function()
+        return result
+
+    setattr(consumer, method_name, call_both)
+
+
+def get_stop_event(pidbox: object) -> threading.Event:
+    """Return the event by which Celery stops the latest remote control loop of a green worker."""
+    return vars(pidbox)["_node_shutdown"]
+
+
+def forget_closed_sockets(cycle: Any) -> None:
+    """Make the poller of Kombu's Redis transport drop its closed sockets. Kombu then registers their successors.
+
+    ``select()`` would otherwise wait for the descriptor when another greenlet has got it, and eventlet raises then.
+    """
+    sockets = vars(cycle)["_chan_to_sock"]
+    for key in [key for key, socket in sockets.items() if socket.fileno() < 0]:
+        del sockets[key]
+    for descriptor in set(cycle.fds) - {socket.fileno() for socket in sockets.values()}:
+        cycle.poller.unregister(descriptor)
+
+
+def unshare_fanout_queues(channel: Any) -> None:
+    """Give a channel of Kombu's Redis transport its own record of fanout queues, so that another thread can use it.
+
+    By default, all channels share one dictionary, over which each iterates when it closes.
+    """
+    vars(channel)["_fanout_queues"] = {}
+
+
+class ReentrantMutex:
+    """A replacement for an event dispatcher's ``mutex`` that one thread may acquire twice."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.release()
+
+    def locked(self) -> bool:
+        """Return False. Older versions of Celery would otherwise release a lock that they do not hold, on close."""
+        return False

@@ -1,11 +1,8 @@
-"""The private Celery and Kombu APIs that publishing, stock workers and the admin API depend on.
-
-They are collected here so that an upstream change affects one module.
-``tests/upstream/test_publishing.py`` checks each of them.
-"""
+"""The private names of Celery and Kombu that producers, stock workers, the admin API and the test helpers use."""
 
 from __future__ import annotations
 
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -14,6 +11,7 @@ from typing import Any, TypeAlias
 from celery import Celery
 from celery._state import _get_active_apps, _task_stack  # type: ignore[attr-defined]
 from celery.backends.base import DisabledBackend
+from celery.local import Proxy
 from kombu.utils.json import dumps
 
 from celery_strategies.errors import unsupported_broker
@@ -24,11 +22,18 @@ TaskSender: TypeAlias = Callable[..., object]
 
 #: The tasks that are executing in the current thread, outermost first.
 task_stack = _task_stack
+#: The attributes in which a task may have a result backend of its own. The option ``backend`` hides Celery's property.
+TASK_BACKEND_ATTRIBUTES = ("backend", "_backend")
 
 
 def get_apps() -> list[Celery]:
     """Return the apps that exist in this process."""
     return list(_get_active_apps())
+
+
+def unwrap_app(app: Any) -> Celery:
+    """Return an app, or the app behind a proxy."""
+    return app._get_current_object() if isinstance(app, Proxy) else app
 
 
 def has_queue_selection(app: Celery) -> bool:
@@ -176,11 +181,31 @@ def stores_results(backend: Any) -> bool:
     return bool(backend.persistent) and not isinstance(backend, DisabledBackend)
 
 
-def get_existing_backend(app: Celery) -> Any:
+def get_existing_backend(app: Any) -> Any:
     """Return the current thread's result backend, or None if it has not been created yet."""
-    return getattr(app, "_backend")  # noqa: B009  # The stubs lack it.
+    return app._backend
 
 
-def set_backend(app: Celery, backend: Any) -> None:
+def set_backend(app: Any, backend: Any) -> None:
     """Make a result backend that of the current thread."""
-    setattr(app, "_backend", backend)  # noqa: B010  # The stubs lack it.
+    app._backend = backend
+
+
+@contextmanager
+def forget_connections(app: Celery) -> Iterator[None]:
+    """Make an app create new connection pools and result backends inside the block."""
+    with (
+        override_item(vars(app), "_pool", None),
+        override_item(vars(app), "_backend_cache", None),
+        override_item(vars(app), "_local", threading.local()),
+        override_item(vars(app.amqp), "_producer_pool", None),
+    ):
+        yield
+
+
+def close_redis_backend(backend: Any) -> None:
+    """Close the connections of Celery's Redis backend."""
+    backend.result_consumer.stop()
+    # A result that is collected later would otherwise connect again to unsubscribe.
+    backend.result_consumer._pubsub = None
+    backend.client.connection_pool.disconnect()

@@ -1,4 +1,4 @@
-"""The private Celery and Kombu APIs behind celery_strategies.upstream still behave as expected."""
+"""The private Celery and Kombu APIs behind celery_strategies.upstream.app still behave as expected."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections import defaultdict
 
 from kombu import Connection
 
-from celery_strategies import upstream
 from celery_strategies.publishing.sender import StrategiesSender
+from celery_strategies.upstream import app as upstream
 
 
 def test_task_stack_holds_the_running_task(make_app):

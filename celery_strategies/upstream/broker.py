@@ -1,4 +1,4 @@
-"""The private names of redis-py and Kombu that the broker uses. ``tests/upstream/test_broker.py`` pins each one."""
+"""The private names of redis-py and Kombu that the broker and the fetch loop use."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from redis.connection import AbstractConnection
 
 #: The options of a connection that speaks RESP2. redis-py 4 knows nothing else.
 RESP2_OPTIONS: dict[str, Any] = {"protocol": 2} if redis.VERSION >= (5,) else {}
+#: The methods of Kombu's channel that count a queue's messages, store its binding, and delete it.
+COUNT_METHOD, BIND_METHOD, DELETE_METHOD = "_size", "_queue_bind", "_delete"
 
 
 def get_socket(connection: AbstractConnection) -> socket:
@@ -43,3 +45,19 @@ def open_offline_channel(connection: Connection, client: object) -> Any:
     channel: Any = connection.default_channel
     channel._get_pool()  # Puts the database number into the fanout topics. A pool does not connect by itself.
     return channel
+
+
+def get_lists(channel: Any, queue: str) -> list[str]:
+    """Return the keys of a queue's lists."""
+    prefix = channel.global_keyprefix
+    return [prefix + channel._q_for_pri(queue, each) for each in channel.priority_steps]
+
+
+def has_expiry(channel: Any, queue: str) -> bool:
+    """Return whether a channel has declared a queue that expires. Older versions of Kombu ignore the option."""
+    return queue in getattr(channel, "_expires", ())
+
+
+def run_callbacks(consumer: Any, message: Any) -> None:
+    """Pass a message to a Kombu consumer, as its channel would."""
+    consumer._receive_callback(message)

@@ -16,7 +16,7 @@ Overridden on single objects, which other apps do not see:
   (``execution/tasks.py``, ``execution/coroutines.py``);
 * the worker, its consumer, and the handlers of its remote control (``worker/boot.py``, ``worker/slots.py``);
 * a stock worker's request (``worker/recorder.py``) and channel (``worker/selection.py``);
-* a producer and its channel, during one publish or ``queue_declare`` (``upstream.py``).
+* a producer and its channel, during one publish or ``queue_declare`` (``upstream/app.py``).
 
 A forked child also resets inherited state (:func:`reset_after_fork`). The mocks in ``testing/`` last for one test.
 """
@@ -41,12 +41,11 @@ from kombu.transport import TRANSPORT_ALIASES
 from kombu.utils.functional import maybe_list
 from kombu.utils.imports import symbol_by_name
 
-from celery_strategies.broker.constants import CLUSTER_SCHEMES
 from celery_strategies.errors import unsupported_broker
-from celery_strategies.settings import POOLS
-from celery_strategies.settings.loader import DEFAULTS_KEY, RECOMMENDED
+from celery_strategies.settings import CLUSTER_SCHEMES, POOLS
+from celery_strategies.settings.loader import DEFAULTS_KEY
 from celery_strategies.strategies import STRATEGIES
-from celery_strategies.upstream import TaskSender, get_apps, override_queue_size
+from celery_strategies.upstream.app import TaskSender, get_apps, override_queue_size
 
 if TYPE_CHECKING:
     from celery.worker import WorkController
@@ -81,7 +80,9 @@ PATCHES = {
     When.IMPORT: (
         # Adds priority, tenant and group to each message. No public hook can both modify and abort a publish:
         # before_task_publish swallows exceptions, and Celery.amqp_cls is copied when an app is created.
-        Patch("celery.app.amqp:AMQP", "_create_task_sender", "patches:_wrap_sender_factory"),
+        Patch(
+            "celery.app.amqp:AMQP", "_create_task_sender", "upstream.patches:_wrap_sender_factory"
+        ),
         # An eager job never reaches the sender, and needs the same headers. A step inherits them from the one before.
         Patch("celery.app.task:Task", "apply", "publishing.eager:wrap_task_apply"),
         Patch("celery.canvas:_chain", "apply", "publishing.eager:wrap_canvas_apply"),
@@ -89,17 +90,23 @@ PATCHES = {
         # The sender sees a chord's members one by one, and so cannot tell whether they have the same tenant.
         Patch("celery.canvas:_chord", "run", "publishing.chords:wrap_chord_run"),
         # Also deletes the jobs that workers have moved out of Kombu's lists. All of Celery's ways to purge call it.
-        Patch("kombu.transport.virtual.base:Channel", "queue_purge", "patches:_wrap_queue_purge"),
+        Patch(
+            "kombu.transport.virtual.base:Channel",
+            "queue_purge",
+            "upstream.patches:_wrap_queue_purge",
+        ),
     ),
     When.SETUP: (
         # Also counts the jobs that workers have moved out of Kombu's lists.
         Patch(
-            "kombu.transport.virtual.base:Channel", "queue_declare", "patches:_wrap_queue_declare"
+            "kombu.transport.virtual.base:Channel",
+            "queue_declare",
+            "upstream.patches:_wrap_queue_declare",
         ),
         # Producers and consumers declare through this method, which ignores the count and so must not pay for it.
-        Patch("kombu.entity:Queue", "declare", "patches:_wrap_declare"),
+        Patch("kombu.entity:Queue", "declare", "upstream.patches:_wrap_declare"),
         # A broadcast reaches only the workers that run. Results and ``terminate`` call this too.
-        Patch("celery.app.control:Control", "revoke", "patches:_wrap_revoke"),
+        Patch("celery.app.control:Control", "revoke", "upstream.patches:_wrap_revoke"),
     ),
     When.UNIQUE_TASK: (
         # Only this method can return the result of an existing job.
@@ -107,11 +114,11 @@ PATCHES = {
     ),
     When.ASYNC_TASK: (
         # Celery stores the current task by thread, but a coroutine runs in another thread than its tracer.
-        Patch("celery._state:_task_stack", "_local", "execution.upstream:ContextStorage"),
+        Patch("celery._state:_task_stack", "_local", "upstream.worker:ContextStorage"),
     ),
     When.GREEN_POOL: (
         # gevent imports Kombu while it patches the process, so a wait to reconnect would block all greenlets.
-        Patch("kombu.utils:functional", "sleep", "patches:_get_current_sleep"),
+        Patch("kombu.utils:functional", "sleep", "upstream.patches:_get_current_sleep"),
     ),
     When.ASYNCIO_POOL: (
         # The tracer publishes callbacks through these, which must not block the event loop.
@@ -189,34 +196,6 @@ def install() -> None:
     for app in get_apps():
         if "amqp" in vars(app) and "send_task_message" in vars(app.amqp):
             _wrap_existing_sender(app)
-
-
-def setup(app: Celery, *, tenant: Callable[[Any], object] | str | bool | None = None) -> None:
-    """Turn on fair share, with `strategies_strategy = "least_busy"` and `strategies_fair_share_by = "time"`.
-
-    These are defaults, which the app's configuration overrides. Call this where the app is created, before or after
-    `config_from_object`. It does not load the configuration. If queues have ranks, the strategy stays `priority`.
-
-    From then on, Kombu's `queue_declare` counts the whole backlog, and the app's `revoke()` needs no running worker.
-
-    Args:
-        app: The Celery app.
-        tenant: Assigned to `strategies_fair_share`: a function that returns the tenant of a `Publication`, its import
-            path, or False for an app without tenants. Omit it if `tenant()` blocks or headers name the tenants.
-
-    Example:
-        ```python
-        celery_strategies.setup(app, tenant=lambda job: job.argument("customer"))
-        ```
-    """
-    apply_once(When.SETUP)
-    changes: dict[str, object] = {DEFAULTS_KEY: RECOMMENDED}
-    if tenant is not None:
-        changes["strategies_fair_share"] = tenant
-    app.conf.update(changes)
-    # A later config_from_object() discards the changes to a loaded configuration.
-    if app.configured:  # type: ignore[attr-defined]
-        app.on_after_configure.connect(lambda **_: app.conf.update(changes), weak=False)
 
 
 def add_worker_options() -> None:
