@@ -36,11 +36,11 @@ from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.usage.storage import get_usage
-from celery_strategies.cluster.stores import open_partitions
 from celery_strategies.ipc.control_log import AddQueue
 from celery_strategies.ipc.reports import ReportWriter
 from celery_strategies.ipc.shared import WorkerConfig
 from celery_strategies.ipc.table import Phase
+from celery_strategies.partitions import open_partitions
 from celery_strategies.publishing.batch import publish_batch
 from celery_strategies.settings.loader import RECOMMENDED
 from celery_strategies.sidecar.context import SidecarConfig, SidecarContext

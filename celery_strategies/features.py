@@ -1,6 +1,7 @@
 """Where the features join the core. The core imports no feature: it calls what :data:`SEAMS` lists.
 
-A feature is a folder with its own Python, Lua and keys. ``broker/lua/core/_hooks.lua`` is the seam of the scripts.
+A feature is a folder with its own Python, Lua and keys. ``broker/lua/core/_hooks.lua`` is the seam of the scripts,
+and ``ClusterTransport`` in ``broker/connect.py`` that of a cluster.
 """
 
 from __future__ import annotations
@@ -13,6 +14,10 @@ from typing import Any
 SEAMS = {
     # Modules whose ``TEMPLATES``, constants and enums the scripts can use. See ``broker/scripts.py``.
     "lua_names": ("resumable.keys", "resumable.models", "unique.keys"),
+    # (app) as a worker starts. Returns the ranks of some queues, which ``strategies_ranks`` overrides.
+    "queue_ranks": ("topics:get_subscription_ranks",),
+    # (app, channel) when Redis may have lost its data. See ``worker/restore.py``.
+    "restore_state": ("topics:restore_subscriptions",),
     # (app, settings) as a worker starts. Raises ImproperlyConfigured for an invalid option of a task.
     "validate_tasks": ("resumable.options:validate_tasks", "unique.declarations:validate_tasks"),
     # (app, settings, options) as a worker starts, and for ``doctor``. Yields findings.

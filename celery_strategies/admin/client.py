@@ -58,9 +58,8 @@ from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.broker.usage.ledger import select_resolution
 from celery_strategies.broker.usage.models import UsageByTenant
 from celery_strategies.broker.usage.storage import get_usage
-from celery_strategies.cluster.routes import validate_override
-from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, truncate_line
+from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import ALL_TENANTS, parse_limit_rule, read_settings, validate_name
 
 Name: TypeAlias = str | int | UUID
@@ -464,9 +463,7 @@ class Client:
             priority = steps[max(0, bisect_right(steps, job.priority or 0) - 1)]
             return Edit(job.stored, rewrite_message(raw, queue=to), to, priority)
 
-        return operation.run(
-            move, dry_run, on_progress, applies_to_all=not self.store.partitions.map
-        )
+        return operation.run(move, dry_run, on_progress, applies_to_all=not self.store.partition)
 
     @_connected
     def cancel(
@@ -585,9 +582,9 @@ class Client:
         target, options, rule = Target.parse(names), {"to": to, "rate": rate, "burst": burst}, None
         if (to, rate, burst) != (None, None, None):
             rule = parse_limit_rule("limit", options, is_for_task=bool(target.task))
-        if rule and self.store.partitions.map:
+        if rule and self.store.partition:
             import_task_names(self.app)  # The routes of the tasks decide.
-            validate_override(self.app, self.store.partitions.map, target.limit_id, rule)
+            self.store.partitions.validate_override(self.app, target.limit_id, rule)
         for store in (stores := find_stores(self.app, self.store, target, is_limit=True)):
             store.override_limit(target.limit_id, rule)
         self._audit("set limit", **target._asdict(), **options, reset=rule is None or None)

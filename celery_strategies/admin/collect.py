@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -37,12 +36,11 @@ from celery_strategies.broker.operations.queries import JobList, StoredQueue
 from celery_strategies.broker.operations.workers import RunningJob, Worker, count_slots, get_workers
 from celery_strategies.broker.usage.models import DEFAULT_PERIOD, Stats, UsageByTenant, shorten_name
 from celery_strategies.broker.usage.storage import get_usage
-from celery_strategies.cluster.nodes import CLUSTER_ERRORS, Cluster, get_slot
-from celery_strategies.cluster.partitions import DEFAULT_PARTITION
-from celery_strategies.cluster.stores import PartitionStore, get_cluster
 from celery_strategies.errors import truncate_line
+from celery_strategies.partitions import PartitionStore
 from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.settings import LimitRule
+from celery_strategies.settings.models import DEFAULT_PARTITION
 from celery_strategies.unique.store import count_keys
 
 #: A database with more keys, such as results, is scanned for queues only on request.
@@ -80,26 +78,20 @@ def collect_snapshot(
     """
     declared = find_declared_queues(app, store, math.inf if thorough else MAX_SCANNED_KEYS)
     read = partial(_collect_partition, app, declared, usage_period, tenant)
-    if store.partitions.map is None:
+    if store.partition is None:
         return read(store)
-    cluster = get_cluster(app.connection_for_read())
-    partitions = [
-        _read_partition(each, cluster, declared, read) for each in store.partitions.get_all()
-    ]
-    mapped = store.partitions.map.names
+    partitions = [_read_partition(each, declared, read) for each in store.partitions.get_all()]
+    mapped = [each.partition for each in store.partitions.get_mapped()]
     return merge_partitions(
         [each for each in partitions if each.name in mapped or _is_in_use(each)]
     )
 
 
 def _read_partition(
-    store: PartitionStore, cluster: Cluster, declared: set[str], read: Callable[..., Snapshot]
+    store: PartitionStore, declared: set[str], read: Callable[..., Snapshot]
 ) -> Partition:
     """Read one partition of a cluster. Raise ConnectionLost only for the default one."""
-    primary = snapshot = error = None
-    unreported = {}
-    with suppress(*CLUSTER_ERRORS):
-        primary = str(cluster.get_primary(get_slot(store.keys.prefix)))
+    primary, error, unreported = store.partitions.find_primary(store), None, {}
     try:
         snapshot = read(store)
         foreign = [name for name in snapshot.queues if not store.is_mapped(name)]
@@ -154,7 +146,7 @@ def find_declared_queues(app: Celery, store: PartitionStore, max_keys: float) ->
 
     Finding the bindings takes a scan of all keys. Beyond *max_keys*, the app's routes replace it.
     """
-    names = {*app.amqp.queues, *(store.partitions.map.by_queue if store.partitions.map else ())}
+    names = {*app.amqp.queues, *store.partitions.mapped_queues}
     if queries.count_keys(store) <= max_keys:
         return names | queries.get_bound_queues(store)
     routes = app.conf.task_routes.values() if isinstance(app.conf.task_routes, dict) else ()

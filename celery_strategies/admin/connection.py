@@ -11,8 +11,8 @@ from celery.exceptions import SoftTimeLimitExceeded
 from celery_strategies.broker.connect import validate_broker, validate_server
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.operations.diagnostics import describe_foreign_key
-from celery_strategies.cluster.stores import PartitionStore, open_partitions
 from celery_strategies.errors import StrategiesError, truncate_line
+from celery_strategies.partitions import PartitionStore, open_partitions
 
 #: Seconds to wait for each reply from Redis.
 REPLY_TIMEOUT = 3

@@ -29,8 +29,8 @@ from celery_strategies.broker.constants import LOCK_TTL_MS
 from celery_strategies.broker.models import DeliveryTag, LimitId
 from celery_strategies.broker.operations.queries import JobList, get_demand
 from celery_strategies.broker.operations.workers import RunningJob, Worker
-from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
+from celery_strategies.partitions import PartitionStore
 from celery_strategies.simulation.fair_share import is_passed_over, select_first
 from celery_strategies.strategies import STRATEGIES, order_queues
 

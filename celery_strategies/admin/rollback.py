@@ -10,9 +10,9 @@ from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.workers import get_workers
-from celery_strategies.cluster.partitions import DEFAULT_PARTITION
-from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
+from celery_strategies.partitions import PartitionStore
+from celery_strategies.settings.models import DEFAULT_PARTITION
 
 #: In seconds: the longest wait for heartbeats, the time between two looks, and the time in which Redis learns that a
 #: worker was told to stop.

@@ -14,8 +14,8 @@ from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.workers import get_workers
-from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, suggest_name
+from celery_strategies.partitions import PartitionStore
 from celery_strategies.publishing.limits import get_limit_names, matches_limit_name
 from celery_strategies.settings import ALL_TENANTS, load_settings
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar, cast, runtime_checkable
@@ -51,19 +51,42 @@ def validate_broker(connection: Connection) -> None:
 
 @runtime_checkable
 class ClusterTransport(Protocol):
-    """What a consumer needs from the transport of a cluster. Kombu chooses that transport by the broker URL."""
+    """What the core needs from a cluster. Kombu chooses this transport by the broker URL."""
 
-    def place_consumer(self, settings: Settings) -> Settings:
-        """Return the settings with the consumer's place in the cluster, or raise ImproperlyConfigured."""
+    def place_worker(self, settings: Settings, queues: Collection[Queue], app: Any) -> Settings:
+        """See :func:`place_worker`."""
+
+    def validate_new_queue(self, queue: Queue, settings: Settings) -> None:
+        """Raise ImproperlyConfigured if remote control must not add this queue to a worker."""
 
     def prepare_queues(self, queues: Sequence[Queue], settings: Settings) -> None:
         """Get ready to fetch from these queues, or raise ImproperlyConfigured if they are out of reach."""
+
+    def get_routing_options(self) -> Mapping[str, object]:
+        """Return the transport options of a connection that sees only the part of the cluster with the bindings."""
+
+    def open_stores(self, timeout: float, store: Store | None) -> Any:
+        """Return the stores of all parts of the cluster. *store* is that of this connection's part, if it is open."""
 
 
 def get_cluster_transport(connection: Connection) -> ClusterTransport | None:
     """Return the connection's transport if its URLs name the nodes of one cluster."""
     transport: object = connection.transport
     return transport if isinstance(transport, ClusterTransport) else None
+
+
+def place_worker(
+    settings: Settings, connection: Connection, queues: Collection[Queue] = (), app: Any = None
+) -> Settings:
+    """Return the settings with a worker's place in a cluster, given its queues and its app if they are known.
+
+    Raises:
+        ImproperlyConfigured: No place fits, or the broker is a single server and a setting needs a cluster.
+    """
+    if cluster := get_cluster_transport(connection):
+        return cluster.place_worker(settings, queues, app)
+    settings.validate_single_server()
+    return settings
 
 
 def validate_server(store: Store) -> None:
@@ -263,6 +286,13 @@ class Broker:
         if self._get_credentials:
             overrides["userid"], overrides["password"] = self._get_credentials()
         return server.clone(**overrides)
+
+
+def get_routing_broker(broker: Broker) -> Broker:
+    """Return the broker that keeps the bindings: a part of a cluster, or else *broker* itself."""
+    if cluster := get_cluster_transport(server := broker.servers[0]):
+        return Broker(split_failover_list(server, cluster.get_routing_options()))
+    return broker
 
 
 def _open_bare_connection(server: Connection) -> AbstractConnection:

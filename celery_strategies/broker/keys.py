@@ -41,7 +41,6 @@ TEMPLATES = {
     "overrides": "overrides",
     "retention": "retention",
     "kept_bytes": "kept_bytes:<kind>",
-    "subscriptions": "subscriptions",
     "worker": "worker:<id>",
     "requeued": "requeued:<id>",
     "broadcast_number": "broadcast_number:<id>",
@@ -118,7 +117,6 @@ class Keys:
         self.messages = self._build("messages")
         self.outbox = self._build("outbox")
         self.revoked = self._build("revoked")
-        self.subscriptions = self._build("subscriptions")
         self.overrides = self._build("overrides")
         self.plans = self._build("plans")
         self.retention = self._build("retention")

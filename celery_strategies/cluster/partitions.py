@@ -1,7 +1,6 @@
 """The mapping of queues to partitions, on a Redis Cluster.
 
-A partition is a complete set of the broker's keys under one hash tag, so that one script can reach them all. Every
-producer imports this module, so it must not import redis-py.
+A partition is a complete set of the broker's keys under one hash tag, so that one script can reach them all.
 """
 
 from __future__ import annotations
@@ -9,23 +8,20 @@ from __future__ import annotations
 import random
 import re
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from kombu import Connection
 
 from celery_strategies.broker.constants import KEY_ROOT
 from celery_strategies.errors import invalid_setting
-from celery_strategies.settings import CLUSTER_SCHEMES, validate_partition_name
-from celery_strategies.settings.models import NEEDS_CLUSTER
+from celery_strategies.settings import validate_partition_name
+from celery_strategies.settings.models import DEFAULT_PARTITION, MAPPING_SETTING
 
-#: Has every queue that is not mapped, and also Kombu's bindings, remote control, events and the audit log.
-DEFAULT_PARTITION = "default"
 #: The internal transport option that moves all keys of a channel into one partition.
 PARTITION_OPTION = "_partition"
 #: The internal transport option that keeps the user's ``global_keyprefix`` in such a channel.
 BASE_PREFIX_OPTION = "_base_keyprefix"
-MAPPING_SETTING = "broker_transport_options['partitions']"
 
 
 class PartitionMap:
@@ -75,8 +71,17 @@ class PartitionMap:
             self.base_prefix if "{" in self.base_prefix else f"{self.base_prefix}{{{partition}}}:"
         )
 
+    def record(self, execute: Callable[..., Any]) -> None:
+        """Note the mapped partitions for :meth:`read_former`. *execute* runs a command in the default partition."""
+        execute("SADD", self._registry_key, *self.names)
+
+    def read_former(self, execute: Callable[..., Any]) -> list[str]:
+        """Return the partitions that only earlier mappings have named."""
+        recorded = execute("SMEMBERS", self._registry_key)
+        return sorted({name.decode() for name in recorded} - {*self.names})
+
     @property
-    def registry_key(self) -> str:
+    def _registry_key(self) -> str:
         """The key of the set of all partitions that were ever mapped."""
         return f"{self.get_key_prefix(DEFAULT_PARTITION)}{KEY_ROOT}partitions"
 
@@ -85,23 +90,9 @@ class PartitionMap:
 _random = random.SystemRandom()
 
 
-def is_cluster(connection: Connection) -> bool:
-    """Return whether a Kombu connection has the URL scheme of a cluster."""
-    return connection.transport_cls in CLUSTER_SCHEMES
-
-
-def get_partition_map(connection: Connection) -> PartitionMap | None:
-    """Return the partitions of a cluster, or None for any other broker.
-
-    Raises:
-        ImproperlyConfigured: The mapping is invalid, or the broker is not a cluster and has one.
-    """
-    options = connection.transport_options or {}
-    if is_cluster(connection):
-        return PartitionMap(options)
-    if options.get("partitions"):
-        raise invalid_setting(MAPPING_SETTING, options["partitions"], NEEDS_CLUSTER)
-    return None
+def get_partition_map(connection: Connection) -> PartitionMap:
+    """Return the mapping of a cluster connection. Raise ImproperlyConfigured if it is invalid."""
+    return PartitionMap(connection.transport_options or {})
 
 
 def get_partition(connection: Connection) -> str:

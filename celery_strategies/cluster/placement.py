@@ -16,31 +16,24 @@ from kombu import Connection, Queue
 
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.queues import build_queue_options, is_broadcast
-from celery_strategies.cluster.partitions import (
-    DEFAULT_PARTITION,
-    MAPPING_SETTING,
-    PartitionMap,
-    get_partition_map,
-)
+from celery_strategies.cluster.partitions import PartitionMap, get_partition_map
 from celery_strategies.cluster.routes import (
     can_span_partitions,
     describe_foreign_limits,
     find_spanning_limits,
 )
-from celery_strategies.cluster.stores import get_confining_options, open_partitions
+from celery_strategies.cluster.stores import ClusterPartitions, get_confining_options
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.settings import Settings, WorkerPlacement
+from celery_strategies.settings.models import DEFAULT_PARTITION, MAPPING_SETTING
 
 logger = logging.getLogger(__name__)
 
 
-def place_worker(
-    settings: Settings,
-    connection: Connection,
-    queues: Collection[Queue] = (),
-    app: Celery | None = None,
+def place_in_partition(
+    settings: Settings, connection: Connection, queues: Collection[Queue], app: Celery | None
 ) -> Settings:
-    """Return the settings with the worker's partition and placement. On a single server, they are unchanged.
+    """Return the settings with the worker's partition and placement.
 
     Args:
         settings: The worker's validated settings.
@@ -52,9 +45,6 @@ def place_worker(
         ImproperlyConfigured: The partition is unknown, or the worker's queues or a limit would span partitions.
     """
     partition_map = get_partition_map(connection)
-    if partition_map is None:
-        settings.validate_single_server()
-        return settings
     if settings.partition is not None:
         _validate_name(settings.partition, partition_map, connection)
     partition = settings.partition or _derive_partition(queues, partition_map)
@@ -82,8 +72,8 @@ def _validate_name(name: str, partition_map: PartitionMap, connection: Connectio
     if name in partition_map.names:
         return
     former = "the cluster, which knows the former partitions, is unreachable"
-    with closing(open_partitions(connection)) as partitions, suppress(ConnectionLost):
-        names = [str(store.partition) for store in partitions.get_former()]
+    with closing(ClusterPartitions(connection)) as partitions, suppress(ConnectionLost):
+        names = partition_map.read_former(partitions.default.connection.execute)
         if name in names:
             return
         former = f"the former partitions are {', '.join(names)}" if names else "it never was"
@@ -121,7 +111,7 @@ def validate_placement(
 
     Args:
         queues: The queues.
-        settings: A result of :func:`place_worker`.
+        settings: A result of :func:`place_in_partition`.
         connection: Has the mapping.
         is_added: Whether remote control adds the queues. It may address all workers, so it never starts a drain.
 
@@ -129,8 +119,6 @@ def validate_placement(
         ImproperlyConfigured: A queue is in another partition, or has an option that cannot span its partitions.
     """
     partition_map = get_partition_map(connection)
-    if partition_map is None:
-        return
     for queue in _get_lists(queues):
         validate_spread_queue(queue, settings, partition_map)
         partitions = partition_map.get_partitions(queue.name)
@@ -145,12 +133,6 @@ def validate_placement(
             "Draining queue %s in partition %s. Its new jobs go to %s, and need other workers",
             *(queue.name, settings.partition, ", ".join(partitions)),
         )
-
-
-def validate_stock_worker(settings: Settings) -> None:
-    """Raise ImproperlyConfigured if the settings name a partition that a stock worker cannot read."""
-    if settings.partition not in (None, DEFAULT_PARTITION):
-        raise invalid_setting("strategies_partition", settings.partition, "needs -P strategies")
 
 
 def validate_spread_queue(queue: Queue, settings: Settings, partition_map: PartitionMap) -> None:

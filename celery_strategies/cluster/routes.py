@@ -86,10 +86,10 @@ def can_span_partitions(rule: LimitRule) -> bool:
 
 
 def validate_override(
-    app: Celery, partition_map: PartitionMap | None, limit: LimitId, rule: LimitRule
+    app: Celery, partition_map: PartitionMap, limit: LimitId, rule: LimitRule
 ) -> None:
     """Raise ImproperlyConfigured if an operator's rule for a limit would apply separately in several partitions."""
-    if partition_map is None or can_span_partitions(rule):
+    if can_span_partitions(rule):
         return
     if limit.queue is None and limit.scope != "task":
         return  # An overall limit is defined for each partition.

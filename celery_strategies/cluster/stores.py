@@ -1,28 +1,48 @@
-"""Reach each partition as a broker of its own. A single server counts as one partition, whose name is None."""
+"""Reach each partition as a broker of its own."""
 
 from __future__ import annotations
 
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from functools import cached_property
+
+from celery import Celery
 from kombu import Connection
 
-from celery_strategies.broker.connect import (
-    EVENT_PREFIX_OPTION,
-    REPLY_TIMEOUT,
-    Broker,
-    split_failover_list,
-)
+from celery_strategies.broker.connect import EVENT_PREFIX_OPTION, REPLY_TIMEOUT, split_failover_list
+from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.events import EventBuffer
-from celery_strategies.broker.models import is_broadcast_queue
-from celery_strategies.broker.operations.store import OperatorStore, open_store
+from celery_strategies.broker.models import LimitId
+from celery_strategies.broker.operations.limits import get_overrides
+from celery_strategies.broker.operations.queries import get_time
+from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.store import Store
-from celery_strategies.cluster.nodes import Cluster, parse_failover_timeout
+from celery_strategies.cluster import routes
+from celery_strategies.cluster.nodes import (
+    CLUSTER_ERRORS,
+    Cluster,
+    get_slot,
+    parse_failover_timeout,
+)
 from celery_strategies.cluster.partitions import (
     BASE_PREFIX_OPTION,
-    DEFAULT_PARTITION,
     PARTITION_OPTION,
     get_partition,
     get_partition_map,
-    is_cluster,
 )
+from celery_strategies.partitions import Partitions, PartitionStore
+from celery_strategies.settings import LimitRule
+from celery_strategies.settings.models import DEFAULT_PARTITION
+from celery_strategies.upstream.worker import REVOKE_RETENTION
+
+logger = logging.getLogger(__name__)
+
+#: In seconds.
+RETRY_DELAY = 1
 
 
 def get_confining_options(
@@ -34,8 +54,6 @@ def get_confining_options(
         ImproperlyConfigured: A transport option is invalid.
     """
     partition_map = get_partition_map(connection)
-    if partition_map is None:
-        return {}
     parse_failover_timeout(connection.transport_options or {}, "broker_transport_options")
     return {
         PARTITION_OPTION: partition,
@@ -48,105 +66,138 @@ def get_confining_options(
     }
 
 
-def get_routing_broker(broker: Broker) -> Broker:
-    """Return the broker that keeps the bindings: a cluster's default partition, or else *broker* itself."""
-    server = broker.servers[0]
-    if not is_cluster(server):
-        return broker
-    return Broker(split_failover_list(server, get_confining_options(server)))
-
-
-def get_cluster(connection: Connection) -> Cluster:
-    """Return the cluster of a Kombu connection that has a cluster's URL scheme, without connecting."""
-    [server] = split_failover_list(connection, get_confining_options(connection))
-    return EventBuffer().open_channel(server).cluster
-
-
-class PartitionStore(OperatorStore):
-    """The store of one partition. Through ``partitions``, operators reach the others."""
-
-    def __init__(self, store: Store, partition: str | None, partitions: Partitions) -> None:
-        """Share the connection and the key names of *store*."""
-        super().__init__(store.connection, store.keys.names)
-        self.partition = partition
-        self.partitions = partitions
-
-    def is_mapped(self, queue: str) -> bool:
-        """Return whether a queue's new jobs arrive in this partition. Always true on a single server."""
-        partition_map = self.partitions.map
-        return (
-            partition_map is None
-            or self.partition in partition_map.get_partitions(queue)
-            or is_broadcast_queue(queue)
-        )
-
-
-class Partitions:
-    """The stores of all partitions, each of which connects on first use.
-
-    Args:
-        connection: Has the broker URL and the mapping.
-        store: The store of the connection's own partition.
-        timeout: The socket timeout of the other stores, in seconds.
-    """
+class ClusterPartitions(Partitions):
+    """The stores of a cluster's partitions. The arguments are those of ``open_partitions``."""
 
     def __init__(
-        self, connection: Connection, store: Store, timeout: float = REPLY_TIMEOUT
+        self, connection: Connection, timeout: float = REPLY_TIMEOUT, store: Store | None = None
     ) -> None:
         self._connection, self._timeout = connection, timeout
-        #: None on a single server.
         self.map = get_partition_map(connection)
-        self.own = PartitionStore(store, get_partition(connection) if self.map else None, self)
-        self._stores = {self.own.partition: self.own}
+        self.mapped_queues = self.map.by_queue
+        self._copiers: dict[Store, RevokeCopier] = {}
+        partition = get_partition(connection)
+        super().__init__(store or self._open(partition), partition)
 
-    @property
-    def default(self) -> PartitionStore:
-        """The store that has the bindings and the audit log."""
-        return self.get(DEFAULT_PARTITION)
+    @cached_property
+    def cluster(self) -> Cluster:
+        """The nodes behind the broker URL."""
+        [server] = split_failover_list(self._connection, get_confining_options(self._connection))
+        return EventBuffer().open_channel(server).cluster
+
+    def _open(self, partition: str) -> Store:
+        """Return a new store for a partition."""
+        options = get_confining_options(self._connection, partition)
+        return open_store(self._connection, self._timeout, options)
 
     def get(self, partition: str | None) -> PartitionStore:
-        """Return the store of a partition. For None, or on a single server, return the own store."""
-        if self.map is None or partition is None:
-            return self.own
-        if partition not in self._stores:
-            options = get_confining_options(self._connection, partition)
-            store = open_store(self._connection, self._timeout, options)
+        if partition is not None and partition not in self._stores:
+            store = self._open(partition)
             store.connection.retry_stale = self.own.connection.retry_stale
             store.connection.interruptions = self.own.connection.interruptions
             self._stores[partition] = PartitionStore(store, partition, self)
-        return self._stores[partition]
+        return self._stores.get(partition, self.own)
 
     def get_mapped(self, queue: str | None = None) -> list[PartitionStore]:
-        """Return the stores to which a queue is mapped. Without a queue, return all in the mapping, default first."""
-        if self.map is None:
-            return [self.own]
         names = self.map.names if queue is None else self.map.get_partitions(queue)
         return [self.get(name) for name in names]
 
-    def get_former(self) -> list[PartitionStore]:
-        """Return the stores of the partitions that only earlier mappings have named. Reads the default partition."""
-        if self.map is None:
-            return []
-        recorded = self.default.connection.execute("SMEMBERS", self.map.registry_key)
-        names = {name.decode() for name in recorded} - {*self.map.names}
-        return [self.get(name) for name in sorted(names)]
-
     def get_all(self) -> list[PartitionStore]:
-        """Return the stores of the mapped partitions, and then those of the former ones."""
-        return [*self.get_mapped(), *self.get_former()]
+        former = self.map.read_former(self.default.connection.execute)
+        return [self.get(name) for name in (*self.map.names, *former)]
+
+    def find_primary(self, store: PartitionStore) -> str | None:
+        with suppress(*CLUSTER_ERRORS):
+            return str(self.cluster.get_primary(get_slot(store.keys.prefix)))
+        return None
 
     def record(self) -> None:
-        """Make :meth:`get_former` return the mapped partitions once the mapping has changed."""
-        if self.map is not None:
-            self.default.connection.execute("SADD", self.map.registry_key, *self.map.names)
+        self.map.record(self.default.connection.execute)
 
-    def close(self) -> None:
-        """Disconnect all stores. Their next calls reconnect."""
-        for store in self._stores.values():
-            store.close()
+    def validate_override(self, app: Celery, limit: LimitId, rule: LimitRule) -> None:
+        routes.validate_override(app, self.map, limit, rule)
+
+    def copy_revokes(self, task_ids: Sequence[str]) -> None:
+        for store in self.get_all():
+            if store not in (self.own, self.default):
+                self._copiers.setdefault(store, RevokeCopier(store)).copy(task_ids)
 
 
-def open_partitions(connection: Connection, timeout: float = REPLY_TIMEOUT) -> Partitions:
-    """Return the stores of a broker outside a worker, with a socket timeout in seconds."""
-    options = get_confining_options(connection, get_partition(connection))
-    return Partitions(connection, open_store(connection, timeout, options), timeout)
+class RevokeCopier:
+    """Store revokes in one partition. After an error, a thread takes over, so that remote control need not wait."""
+
+    def __init__(self, store: PartitionStore) -> None:
+        self._store = store
+        #: The arguments of the calls to :meth:`copy` that have not succeeded. A thread runs while there are any.
+        self._pending: deque[Sequence[str]] = deque()
+        self._lock = threading.Lock()
+
+    def copy(self, task_ids: Sequence[str]) -> None:
+        """Store revokes, now or as soon as the partition accepts them."""
+        with self._lock:
+            self._pending.append(task_ids)
+            if len(self._pending) > 1:
+                return
+        try:
+            self._flush()
+        except REDIS_ERRORS as error:
+            logger.warning(
+                "Cannot store revoked task ids in partition %s: %s. Retrying",
+                self._store.partition,
+                error,
+            )
+            threading.Thread(target=self._retry, name="Revokes", daemon=True).start()
+
+    def _flush(self) -> None:
+        """Store all pending revokes."""
+        while True:
+            self._store.revoke(self._pending[0], *REVOKE_RETENTION)
+            with self._lock:
+                self._pending.popleft()
+                if not self._pending:
+                    return
+
+    def _retry(self) -> None:
+        """Call :meth:`_flush` until it succeeds."""
+        while True:
+            time.sleep(RETRY_DELAY)
+            with suppress(*REDIS_ERRORS):
+                self._flush()
+                return
+
+
+def copy_pauses(connection: Connection) -> None:
+    """Copy the pauses of tenants and tasks from the default partition to that of a worker, before it fetches.
+
+    An error of Redis is only logged. ``doctor`` then reports the pauses that are missing.
+    """
+    partition = get_partition(connection)
+    if partition == DEFAULT_PARTITION:
+        return
+    try:
+        with closing(ClusterPartitions(connection)) as partitions:
+            _add_pauses(partitions.default, partitions.own)
+    except REDIS_ERRORS as error:
+        logger.warning(
+            "Cannot copy the pauses of tenants and tasks to partition %s: %s", partition, error
+        )
+
+
+def _add_pauses(source: PartitionStore, target: PartitionStore) -> None:
+    """Add the pauses that *target* lacks."""
+    pauses = _read_pauses(source)
+    missing = pauses.keys() - _read_pauses(target).keys()
+    for limit in missing:
+        target.pause(limit, round(1000 * pauses[limit]))
+    # A resume goes from the default partition to the others. It may have passed the target just before the copy.
+    for limit in missing - _read_pauses(source).keys():
+        target.resume(limit)
+
+
+def _read_pauses(store: PartitionStore) -> dict[LimitId, float]:
+    """Return the end of each pause that applies in all queues, as a Unix time."""
+    return {
+        limit: record.paused_until
+        for limit, record in get_overrides(store, get_time(store)).items()
+        if record.paused_until and (limit.paused_task or limit.scope == "overall")
+    }

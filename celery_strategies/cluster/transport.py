@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
@@ -24,6 +24,7 @@ from kombu.utils.url import url_to_parts
 
 from celery_strategies.broker.connection import REDIRECT_DELAY, RefusedError
 from celery_strategies.broker.keys import Keys, KombuNames
+from celery_strategies.broker.store import Store
 from celery_strategies.cluster import routes
 from celery_strategies.cluster.clients import RetryingClient
 from celery_strategies.cluster.nodes import (
@@ -34,8 +35,8 @@ from celery_strategies.cluster.nodes import (
     get_slot,
 )
 from celery_strategies.cluster.partitions import PARTITION_OPTION, PartitionMap, get_partition
-from celery_strategies.cluster.pauses import copy_pauses
-from celery_strategies.cluster.placement import place_worker, validate_placement
+from celery_strategies.cluster.placement import place_in_partition, validate_placement
+from celery_strategies.cluster.stores import ClusterPartitions, copy_pauses, get_confining_options
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.publishing.tenant import PARTITION_KEY_PROPERTY
 from celery_strategies.settings import CLUSTER_SCHEMES, Settings
@@ -121,8 +122,7 @@ class Channel(_KombuChannel):
         if self._is_routing:
             # Lets commands find jobs in a partition that the mapping no longer names. Any later channel may do it, too.
             with suppress(*UNAVAILABLE, redis.exceptions.OutOfMemoryError):
-                client = redis.Redis(connection_pool=self.pool)
-                client.sadd(self.partition_map.registry_key, *self.partition_map.names)
+                self.partition_map.record(redis.Redis(connection_pool=self.pool).execute_command)
 
     @cached_property
     def cluster(self) -> Cluster:
@@ -132,6 +132,19 @@ class Channel(_KombuChannel):
     def choose_key_prefix(self, queue: str, unique_key: str | None) -> str:
         """Return the key prefix of the partition for a new job. Called by ``broker/publish.py``."""
         return self.partition_map.get_key_prefix(self.partition_map.choose(queue, unique_key))
+
+    def get_key_prefixes(self, queue: str | None) -> list[str]:
+        """Return the key prefixes of a queue's partitions, or of all that were ever mapped."""
+        mapping, execute = (
+            self.partition_map,
+            self.get_plain_client(self.global_keyprefix).execute_command,
+        )
+        names = (
+            mapping.names + mapping.read_former(execute)
+            if queue is None
+            else mapping.get_partitions(queue)
+        )
+        return [mapping.get_key_prefix(name) for name in names]
 
     def validate_unique_call(self, task: Task, queue: str) -> None:
         """Raise UniqueKeyError if a call of a unique task to this queue would miss its duplicates."""
@@ -143,10 +156,6 @@ class Channel(_KombuChannel):
         client.failover_timeout = self.cluster.failover_timeout
         return client
 
-    def _get_keys(self) -> Keys:
-        """Return the names of the keys in the channel's own partition."""
-        return Keys(KombuNames(self.global_keyprefix))
-
     # Pub/Sub, which any node accepts, even one that has left the cluster and so passes nothing on.
 
     def _follow_partition(self) -> bool:
@@ -155,7 +164,9 @@ class Channel(_KombuChannel):
             return False
         self._next_node_check = time.monotonic() + NODE_CHECK_INTERVAL
         with suppress(*UNAVAILABLE):
-            redis.Redis(connection_pool=self.pool).exists(self._get_keys().nothing)
+            redis.Redis(connection_pool=self.pool).exists(
+                Keys(KombuNames(self.global_keyprefix)).nothing
+            )
         return True
 
     def _put_fanout(self, *args: Any, **kwargs: Any) -> None:
@@ -365,7 +376,7 @@ class _Poller(_KombuPoller):
 
 
 class Transport(kombu_redis.Transport):
-    """Redis Cluster and Valkey Cluster."""
+    """Redis Cluster and Valkey Cluster. ``ClusterTransport`` describes the methods that the core calls."""
 
     Channel = Channel
     supports_batch_publish = False
@@ -375,11 +386,18 @@ class Transport(kombu_redis.Transport):
         super().__init__(*args, **kwargs)
         self.cycle = _Poller()
 
-    def place_consumer(self, settings: Settings) -> Settings:
-        """Return the settings with the partition of a Kombu consumer."""
-        return place_worker(settings, self.client)
+    def place_worker(self, settings: Settings, queues: Collection[Queue], app: Any) -> Settings:
+        return place_in_partition(settings, self.client, queues, app)
+
+    def validate_new_queue(self, queue: Queue, settings: Settings) -> None:
+        validate_placement([queue], settings, self.client, is_added=True)
 
     def prepare_queues(self, queues: Sequence[Queue], settings: Settings) -> None:
-        """Check that the queues are in this connection's partition, and copy the pauses that it lacks."""
         validate_placement(queues, settings, self.client)
         copy_pauses(self.client)
+
+    def get_routing_options(self) -> dict[str, object]:
+        return get_confining_options(self.client)
+
+    def open_stores(self, timeout: float, store: Store | None) -> ClusterPartitions:
+        return ClusterPartitions(self.client, timeout, store)

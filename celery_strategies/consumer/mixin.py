@@ -18,7 +18,12 @@ from kombu import Connection, Consumer
 from kombu.exceptions import OperationalError
 from kombu.mixins import ConsumerMixin
 
-from celery_strategies.broker.connect import get_cluster_transport, validate_broker, validate_layout
+from celery_strategies.broker.connect import (
+    get_cluster_transport,
+    place_worker,
+    validate_broker,
+    validate_layout,
+)
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.broker.models import (
@@ -307,10 +312,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         settings = load_settings(
             {f"strategies_{name}": getattr(self, name, None) for name in CONSUMER_ATTRIBUTES}
         )
-        if cluster := get_cluster_transport(self.connection):
-            settings = cluster.place_consumer(settings)
-        else:
-            settings.validate_single_server()
+        settings = place_worker(settings, self.connection)
         name = f"{type(self).__name__}@{socket.gethostname()}"
         context = WorkerContext(self.connection, settings, name=name, max_slots=1)
         context.run_in_background(context.supervise_sidecar, "Watchdog")

@@ -46,6 +46,9 @@ MAX_PRIORITY_LEVELS = 10
 
 #: The wildcard that users write for the default limit of a queue's tenants.
 ALL_TENANTS = "*"
+#: The partition of a cluster that has all unmapped queues, Kombu's bindings, remote control, events and the audit log.
+DEFAULT_PARTITION = "default"
+MAPPING_SETTING = "broker_transport_options['partitions']"
 #: The URL schemes of a cluster, and whether each uses TLS.
 CLUSTER_SCHEMES = {"redis-cluster": False, "valkey-cluster": False, "rediss-cluster": True}
 #: The rule in the error for an option of a cluster that is set for a single server.

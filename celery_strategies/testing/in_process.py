@@ -11,7 +11,6 @@ import os
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock, patch
 
@@ -21,9 +20,9 @@ from celery.worker import state
 from celery.worker.consumer import Consumer
 from kombu.serialization import prepare_accept_content
 
+from celery_strategies.broker.connect import place_worker
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import StorePool
-from celery_strategies.cluster.placement import place_worker
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution.delivery import TaskDelivery, TimeLimits
@@ -34,7 +33,7 @@ from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import load_settings
 from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
 from celery_strategies.sidecar.main import Sidecar
-from celery_strategies.topics import get_subscription_ranks
+from celery_strategies.worker.boot import add_default_ranks
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
 from celery_strategies.worker.queue_declarer import QueueDeclarer
 
@@ -107,7 +106,7 @@ class InProcessWorker:
         settings = place_worker(
             load_settings(app.conf), connection, [app.amqp.queues[name] for name in queues]
         )
-        settings = replace(settings, ranks={**get_subscription_ranks(app), **settings.ranks})
+        settings = add_default_ranks(app, settings)
         self.context = context = ContextWithoutSidecar(
             connection,
             settings,

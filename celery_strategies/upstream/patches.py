@@ -256,7 +256,7 @@ def _wrap_queue_purge(queue_purge: Callable[..., int]) -> Callable[..., int]:
         deleted = queue_purge(channel, queue, **options)
         if channel.connection.driver_type != "redis":
             return deleted
-        return deleted + _load("cluster.channel:purge_hidden_jobs")(channel, queue, deleted)
+        return deleted + _load("publishing.hidden_jobs:purge_hidden_jobs")(channel, queue, deleted)
 
     return purge_all_jobs
 
@@ -274,7 +274,9 @@ def _wrap_queue_declare(queue_declare: Callable[..., object]) -> Callable[..., o
         channel: Any, queue: str | None = None, *args: Any, **options: Any
     ) -> object:
         is_counted = queue and counts_backlog() and channel.connection.driver_type == "redis"
-        size = _load("cluster.channel:count_due_jobs")(channel, queue) if is_counted else None
+        size = (
+            _load("publishing.hidden_jobs:count_due_jobs")(channel, queue) if is_counted else None
+        )
         with nullcontext() if size is None else override_queue_size(channel, size):
             return queue_declare(channel, queue, *args, **options)
 
@@ -308,7 +310,9 @@ def _wrap_revoke(revoke: Callable[..., object]) -> Callable[..., object]:
             with app.connection_or_acquire(options.get("connection")) as connection:
                 if connection.transport.driver_type == "redis":
                     task_ids = list(maybe_list(task_id) or ())
-                    _load("cluster.channel:store_revokes")(connection.default_channel, task_ids)
+                    _load("publishing.hidden_jobs:store_revokes")(
+                        connection.default_channel, task_ids
+                    )
         return replies
 
     return revoke_and_store

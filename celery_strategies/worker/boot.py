@@ -16,21 +16,19 @@ from celery.worker import WorkController
 from celery.worker.consumer import Consumer
 
 from celery_strategies import checks, features
-from celery_strategies.broker.connect import split_failover_list, validate_broker
+from celery_strategies.broker.connect import place_worker, split_failover_list, validate_broker
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.probe import probe_server
-from celery_strategies.cluster.placement import place_worker
-from celery_strategies.cluster.stores import open_partitions
 from celery_strategies.consumer.queues import validate_queue_names, validate_strategy
 from celery_strategies.errors import invalid_setting
 from celery_strategies.execution.backoff import get_max_backoff
+from celery_strategies.partitions import open_partitions
 from celery_strategies.publishing.declarations import validate_wrappers
 from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE, validate_limits
 from celery_strategies.settings import POOLS, Settings
 from celery_strategies.sidecar.health import open_health_socket
 from celery_strategies.strategies import get_strategy_name
 from celery_strategies.system import validate_platform
-from celery_strategies.topics import get_subscription_ranks
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
 from celery_strategies.worker.checks import ChecksStep
@@ -48,7 +46,7 @@ def install_pool(worker: WorkController, settings: Settings) -> None:
         ImproperlyConfigured: The worker cannot run with these settings, tasks or queues, or on this broker.
     """
     validate_platform()
-    settings = replace(settings, ranks={**get_subscription_ranks(worker.app), **settings.ranks})
+    settings = add_default_ranks(worker.app, settings)
     validate_tasks(worker.app, settings)
     validate_strategy(worker.app.amqp.queues.consume_from.values(), settings)
     _validate_redis(worker.app, settings)
@@ -77,6 +75,13 @@ def install_pool(worker: WorkController, settings: Settings) -> None:
         worker.autoscaler_cls = BacklogAutoscaler.extending(symbol_by_name(worker.autoscaler_cls))
     if hasattr(worker, "wait_for_soft_shutdown"):  # From Celery 5.5 on.
         _stop_fetching_at_cold_shutdown(worker)
+
+
+def add_default_ranks(app: Celery, settings: Settings) -> Settings:
+    """Return the settings with the ranks that features give to queues without one."""
+    for get_ranks in features.load("queue_ranks"):
+        settings = replace(settings, ranks={**get_ranks(app), **settings.ranks})
+    return settings
 
 
 def _extend_banner(worker: WorkController, settings: Settings) -> None:

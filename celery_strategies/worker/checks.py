@@ -12,8 +12,8 @@ from celery.worker.consumer import Consumer
 
 from celery_strategies import checks
 from celery_strategies.checks.server import poll_stock_workers
-from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.settings import Settings
+from celery_strategies.settings.models import DEFAULT_PARTITION
 from celery_strategies.upstream import worker as upstream
 
 logger = get_logger(__name__)

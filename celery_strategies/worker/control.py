@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache, partial
@@ -15,14 +15,15 @@ from celery.utils.functional import maybe_list
 from celery.utils.log import get_logger
 from celery.worker import state
 from celery.worker.consumer import Consumer
-from celery.worker.control import Panel, nok
+from celery.worker.control import Panel, nok, ok
 from kombu import Queue
 
-from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
+from celery_strategies.broker.connect import get_cluster_transport
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, ResponseError
 from celery_strategies.broker.models import Envelope, LimitId
-from celery_strategies.broker.operations.queries import count_scheduled
-from celery_strategies.cluster.control import PARTIAL_RESULT, ControlStore
-from celery_strategies.cluster.placement import validate_placement
+from celery_strategies.broker.models.ids import Target
+from celery_strategies.broker.operations import audit
+from celery_strategies.broker.operations.queries import count_scheduled, get_pause_end
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
@@ -34,7 +35,10 @@ from celery_strategies.ipc.control_log import (
     SetEvents,
     UpdateTask,
 )
+from celery_strategies.partitions import PartitionStore, open_partitions
 from celery_strategies.publishing.limits import get_rate_limit
+from celery_strategies.settings import parse_limit_rule
+from celery_strategies.upstream.worker import REVOKE_RETENTION
 from celery_strategies.worker.pools.base import SlotHandle, SlotPool, is_revoking
 
 logger = get_logger(__name__)
@@ -52,6 +56,8 @@ REVOKE_COMMANDS = ("revoke", "revoke_by_stamped_headers", "terminate")
 OWN_COMMANDS = {"limit", "pause", "resume"}
 #: Commands that concern jobs or tasks rather than the worker that receives them.
 FLEET_COMMANDS = (*OWN_COMMANDS, *REVOKE_COMMANDS)
+#: The key under which an error reply lists the partitions in which the command has nevertheless succeeded.
+PARTIAL_RESULT = "changed_partitions"
 
 
 def _get_handler(command: str) -> Callable[..., object]:
@@ -76,10 +82,87 @@ def warn_about_hidden_commands() -> None:
         )
 
 
+class ControlStore:
+    """What a worker's remote control keeps in Redis. On a single server, that is all in the worker's own store."""
+
+    def __init__(self, context: WorkerContext) -> None:
+        self.partitions = open_partitions(context.broker.servers[0], store=context.store)
+        self._worker_id = context.worker_id
+        #: The default partition keeps the revokes for partitions that have no worker yet.
+        self._revoke_stores = list(dict.fromkeys([self.partitions.own, self.partitions.default]))
+
+    def load_revoked(self) -> None:
+        """Add the stored revokes to those that the worker knows."""
+        for store in self._revoke_stores:
+            state.revoked.update(store.get_revoked())
+
+    def revoke(self, task_ids: Sequence[str], *, renew: bool) -> None:
+        """Store revokes where this worker and those that start later read them. See ``Store.revoke``."""
+        for store in self._revoke_stores:
+            store.revoke(task_ids, *REVOKE_RETENTION, renew=renew)
+
+    def audit(self, command: str, details: Mapping[str, object]) -> None:
+        """Record a command in the audit log, unless another worker that has received it was first."""
+        actor = audit.Actor(None, "remote control")
+        audit.add_entry(self.partitions.default, actor, command, details, self._worker_id)
+
+    def limit(self, app: Celery, /, **names: object) -> Mapping[str, object]:
+        """Override the limit of a target with ``to``, ``rate`` and ``burst``. Without those, clear the override."""
+        options = {name: names.pop(name) for name in names.keys() & {"to", "rate", "burst"}}
+        target, rule = Target.parse(names), None
+        if options:
+            rule = parse_limit_rule("limit", options, is_for_task=bool(target.task))
+            self.partitions.validate_override(app, target.limit_id, rule)
+        return self._change(
+            target,
+            "limit",
+            lambda each: each.override_limit(target.limit_id, rule, self._worker_id),
+        )
+
+    def pause(self, _: Celery, /, seconds: object = None, **names: object) -> Mapping[str, object]:
+        """Pause a target, for some seconds or until it is resumed."""
+        target, until_ms = Target.parse(names), get_pause_end(self.partitions.own, seconds)
+        return self._change(target, "pause", lambda each: each.pause(target.pause_id, until_ms))
+
+    def resume(self, _: Celery, /, **names: object) -> Mapping[str, object]:
+        """End the pause of a target."""
+        target = Target.parse(names)
+        return self._change(target, "pause", lambda each: each.resume(target.pause_id))
+
+    def _change(
+        self, target: Target, subject: str, apply: Callable[[PartitionStore], None]
+    ) -> Mapping[str, object]:
+        """Apply a change in a target's partitions, and return a reply that names those in which it has failed."""
+        partitions = self.partitions
+        stores = partitions.get_mapped(target.queue) if target.queue else partitions.get_all()
+        changed, errors = [], []
+        # The worker's own partition goes first, since each one that is down takes a timeout.
+        for store in sorted(stores, key=lambda each: each is not self.partitions.own):
+            try:
+                apply(store)
+            except REDIS_ERRORS as error:
+                if store.partition is None:
+                    raise
+                # A stalled server runs the command when it resumes.
+                verb = (
+                    "has not"
+                    if isinstance(error, ConnectFailed | ResponseError)
+                    else "may not have"
+                )
+                errors.append(
+                    f"the {subject} {verb} changed in partition {store.partition}: {error}"
+                )
+            else:
+                changed.append(store.partition)
+        if errors:
+            return {**nok("; ".join(errors)), PARTIAL_RESULT: sorted(filter(None, changed))}
+        return ok(f"the {subject} has changed")
+
+
 @lru_cache(maxsize=1)
 def _get_control_store(context: WorkerContext) -> ControlStore:
     """Return the worker's control store, whose connections and pending revokes outlast a reconnect of the consumer."""
-    return ControlStore(context.broker, context.store, context.worker_id)
+    return ControlStore(context)
 
 
 class ControlHandlers:
@@ -175,7 +258,8 @@ class ControlHandlers:
         queues = {queue: Queue.from_dict(queue, **options), **self.pool.app.amqp.queues}
         settings, server = self.context.settings, self.context.broker.servers[0]
         validate_queue_names(queues.values(), settings, server)
-        validate_placement([queues[queue]], settings, server, is_added=True)
+        if cluster := get_cluster_transport(server):
+            cluster.validate_new_queue(queues[queue], settings)
 
     def list_scheduled(self) -> list[dict[str, object]]:
         """Return the earliest scheduled jobs of each of the worker's queues, in the format of ``inspect scheduled``."""
@@ -266,7 +350,7 @@ class ControlHandlers:
                 )
                 return
             if renew:
-                self._store.copy_revoked(new)
+                self._store.partitions.copy_revokes(new)
         self._known_revoked = revoked
 
     def _sends_task_events(self) -> bool:

@@ -11,13 +11,11 @@ from collections.abc import Callable, Iterable
 
 from celery.utils.log import get_logger
 from celery.worker.consumer import Consumer
-from kombu import Producer, Queue
+from kombu import Queue
 
-from celery_strategies.broker.connect import REPLY_TIMEOUT
+from celery_strategies import features
+from celery_strategies.broker.connect import REPLY_TIMEOUT, get_routing_broker
 from celery_strategies.broker.queues import is_broadcast
-from celery_strategies.broker.subscriptions import SubscriptionStore
-from celery_strategies.cluster.stores import get_routing_broker
-from celery_strategies.topics import get_subscriptions
 from celery_strategies.worker.queue_declarer import declare_queue
 
 logger = get_logger(__name__)
@@ -80,5 +78,5 @@ class StateRestorer:
             for queue in queues:
                 if not is_broadcast(queue):
                     declare_queue(queue.bind(channel))
-            store = SubscriptionStore(Producer(channel), {"max_retries": 0})
-            store.save(get_subscriptions(self._consumer.app))
+            for restore in features.load("restore_state"):
+                restore(self._consumer.app, channel)

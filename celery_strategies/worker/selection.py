@@ -14,9 +14,9 @@ from celery.utils.log import get_logger
 from celery.worker import WorkController
 
 from celery_strategies import features
-from celery_strategies.cluster.placement import validate_stock_worker
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.settings import POOLS, Settings, load_settings
+from celery_strategies.settings.models import DEFAULT_PARTITION
 from celery_strategies.upstream.app import consume_priorities
 from celery_strategies.worker.recorder import Recorder
 
@@ -61,7 +61,8 @@ def configure_worker(worker: WorkController) -> None:
 
 def _configure_stock_worker(worker: WorkController, settings: Settings) -> None:
     """Let a stock worker consume all priority levels, and be recorded. The features add their own parts."""
-    validate_stock_worker(settings)
+    if settings.partition not in (None, DEFAULT_PARTITION):
+        raise invalid_setting("strategies_partition", settings.partition, "needs -P strategies")
     if (path := worker.options.get("strategies_health_socket")) is not None:
         raise invalid_setting("--health-socket", path, "needs `celery worker -P strategies`")
     if settings != Settings() and _count_levels(worker.app, settings):

@@ -22,9 +22,8 @@ from celery.worker.components import Pool
 from celery.worker.consumer import Control
 from kombu import Connection, Consumer
 
-from celery_strategies.broker.connect import REPLY_TIMEOUT
+from celery_strategies.broker.connect import REPLY_TIMEOUT, get_routing_broker
 from celery_strategies.broker.full_redis import allow_declarations_when_full
-from celery_strategies.cluster.stores import get_routing_broker
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.ipc.dormancy import get_interval
 from celery_strategies.ipc.table import WorkerState

@@ -31,7 +31,7 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.operations.browse import MessageReader, StoredJob
 from celery_strategies.broker.operations.editing import Edit, apply_edits
 from celery_strategies.broker.store import Store
-from celery_strategies.cluster.stores import open_partitions
+from celery_strategies.partitions import open_partitions
 from celery_strategies.strategies import Strategy
 from celery_strategies.unique.models import UniqueClaim
 from celery_strategies.unique.publisher import UniqueCall

@@ -15,6 +15,7 @@ from celery_strategies.broker.scripts import (
     read_source,
 )
 from celery_strategies.settings import LimitRule
+from celery_strategies.topics import store as topics_store
 from tests.support.worker import ROOT
 
 
@@ -115,7 +116,7 @@ def test_the_architecture_page_describes_every_key():
     page = (ROOT / "docs" / "architecture.md").read_text()
     names = [
         re.match(r"(?:\{<queue>\}:)?(\w+)", template)[1]
-        for template in scripts.get_templates().values()
+        for template in (*scripts.get_templates().values(), topics_store.KEY)
     ]
     assert len(names) > 15
     assert [name for name in names if not re.search(rf"\| `(\{{q\}}:)?{name}[:`]", page)] == []

@@ -14,6 +14,7 @@ from celery_strategies.broker.models import QueueSpec, RequeueReason, TaskLimit,
 from celery_strategies.broker.scripts import get_templates
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
+from celery_strategies.topics import store as topics_store
 from tests.broker.fleet import FAIR, Fleet
 
 QUEUE_KEYS = (
@@ -22,6 +23,7 @@ QUEUE_KEYS = (
 )
 GLOBAL_KEYS = "workers queues running limit:task:crm blocked_queues:task:crm problems worker:worker records messages"
 #: For the templates of the keys. Any other parameter is the tenant.
+TEMPLATES = {**get_templates(), "subscriptions": topics_store.KEY}
 PARAMETERS = {
     "queue": "jobs",
     "priority": "0",
@@ -86,9 +88,9 @@ def move_jobs_around(fleet: Fleet) -> Iterator[None]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", get_templates())
+@pytest.mark.parametrize("name", TEMPLATES)
 def test_no_key_of_the_wrong_type_loses_or_repeats_a_job(fleet: Fleet, clock, name):
-    suffix = PARAMETER.sub(lambda match: PARAMETERS.get(match[1], "a"), get_templates()[name])
+    suffix = PARAMETER.sub(lambda match: PARAMETERS.get(match[1], "a"), TEMPLATES[name])
     key, client = fleet.store.keys.root + suffix, fleet.client
     for damaged_stage in range(4):
         clock.flush_redis()

@@ -8,7 +8,7 @@ from kombu.exceptions import OperationalError
 from redis.exceptions import ResponseError
 
 from celery_strategies.broker.full_redis import allow_declarations_when_full
-from celery_strategies.broker.subscriptions import Subscription, SubscriptionStore
+from celery_strategies.topics.store import Subscription, SubscriptionStore
 
 QUEUE = Queue("jobs", Exchange("orders", "topic"), "orders.*")
 

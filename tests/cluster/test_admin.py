@@ -19,14 +19,14 @@ from celery_strategies.admin import JobSelector, JobState, Usage, UsageByTenant
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.exporter import MetricsCollector
+from celery_strategies.broker.connect import place_worker
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.limits import get_overrides
 from celery_strategies.broker.usage.encoding import encode_report
 from celery_strategies.broker.usage.storage import fold_reports, send_reports
-from celery_strategies.cluster.pauses import copy_pauses
-from celery_strategies.cluster.placement import place_worker
-from celery_strategies.cluster.stores import PartitionStore, get_confining_options
+from celery_strategies.cluster.stores import copy_pauses, get_confining_options
 from celery_strategies.errors import ImproperlyConfigured
+from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import Settings
 from celery_strategies.web import create_app
 from tests.broker.fleet import FAIR

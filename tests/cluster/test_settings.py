@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 
 import pytest
 from kombu import Connection, Queue
@@ -10,15 +11,13 @@ from kombu.common import Broadcast
 
 from celery_strategies import ImproperlyConfigured, limit
 from celery_strategies.admin.exporter import MetricsCollector
-from celery_strategies.cluster.partitions import PartitionMap, get_partition_map
-from celery_strategies.cluster.placement import (
-    place_worker,
-    validate_placement,
-    validate_spread_queue,
-    validate_stock_worker,
-)
+from celery_strategies.broker.connect import place_worker
+from celery_strategies.cluster.partitions import PartitionMap
+from celery_strategies.cluster.placement import validate_placement, validate_spread_queue
 from celery_strategies.cluster.routes import find_spanning_limits, get_task_queue
+from celery_strategies.partitions import open_partitions
 from celery_strategies.settings import LimitSettings, Settings, load_settings
+from celery_strategies.worker.selection import configure_worker
 
 MAPPING = {"reports": "a", "exports": "a", "jobs": ["b", "a"]}
 
@@ -60,7 +59,7 @@ def test_keys_get_a_hash_tag_unless_the_prefix_has_one(prefix, expected):
 
 def test_partitions_need_a_cluster():
     with pytest.raises(ImproperlyConfigured, match="redis-cluster://"):
-        get_partition_map(Connection("redis://", transport_options={"partitions": MAPPING}))
+        open_partitions(Connection("redis://", transport_options={"partitions": MAPPING}))
     with pytest.raises(ImproperlyConfigured, match="redis-cluster://"):
         place_worker(load_settings({"strategies_partition": "a"}), Connection("redis://"))
 
@@ -168,9 +167,12 @@ def test_a_wrong_url_or_option_stops_a_worker(redis, start_worker, url, options,
     assert "secret" not in worker.log()
 
 
-def test_a_stock_worker_refuses_a_partition_that_it_cannot_read():
-    with pytest.raises(ImproperlyConfigured, match="'a': needs -P strategies"):
-        validate_stock_worker(Settings(partition="a"))
+def test_a_stock_worker_refuses_a_partition_that_it_cannot_read(app, caplog):
+    worker = SimpleNamespace(app=app, pool_cls="solo", options={"strategies_partition": "a"})
+    configure_worker(worker)
+    with pytest.raises(SystemExit):
+        worker.pool_cls()
+    assert "'a': needs -P strategies" in caplog.text
 
 
 def test_a_worker_with_only_broadcast_queues_serves_the_default_partition():

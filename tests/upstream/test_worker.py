@@ -167,3 +167,17 @@ def test_a_channel_can_have_fanout_queues_of_its_own(app):
         queue(own).declare()
         assert queue.name in own._fanout_queues
         assert queue.name not in other._fanout_queues
+
+
+def test_kombu_creates_every_client_through_its_client_attribute(app):
+    with app.connection_for_write() as connection:
+        channel = connection.default_channel
+        channel.Client = lambda **options: options
+        with channel.conn_or_acquire() as options:
+            assert options["connection_pool"] is channel.pool
+        channel.Client = channel._get_client()
+
+
+def test_a_result_consumer_lists_the_keys_that_it_waits_for(app):
+    app.backend.result_consumer.consume_from("id")
+    assert app.backend.result_consumer.subscribed_to == {app.backend.get_key_for_task("id")}

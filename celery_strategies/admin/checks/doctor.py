@@ -34,11 +34,11 @@ from celery_strategies.checks.server import (
     get_memory_share,
     poll_stock_workers,
 )
-from celery_strategies.cluster.partitions import DEFAULT_PARTITION
-from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.consumer.queues import validate_strategy
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
+from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_settings
+from celery_strategies.settings.models import DEFAULT_PARTITION
 
 #: How many messages of a list are read to find its largest tenant.
 SAMPLE_SIZE = 100
@@ -112,7 +112,7 @@ class Checker:
     def _check_broker(self, store: PartitionStore, snapshot: Snapshot | None) -> Iterator[Finding]:
         """Check the single server or each reachable partition, and then the whole."""
         scopes: list[Scope] = ["server"] if snapshot else ["server", "probe"]
-        if store.partitions.map is None:
+        if store.partition is None:
             yield from (each for scope in scopes for each in run(scope, store))
         snapshot = snapshot or collect_snapshot(self.app, store, thorough=True)
         yield from run("jobs", snapshot)
@@ -226,7 +226,7 @@ def _estimate_backlogs(store: PartitionStore, queue: Queue) -> Counter[str]:
 @register("workers")
 def _check_consumers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> Iterator[Finding]:
     """Report queues that have jobs but no consumer, or jobs that their stock workers cannot see."""
-    options = f" --partition {store.partition}" if store.partitions.map else ""
+    options = f" --partition {store.partition}" if store.partition else ""
     for name, queue in snapshot.queues.items():
         if queue.consumers:
             continue

@@ -25,8 +25,8 @@ from celery_strategies.broker.operations.editing import (
     unadopt,
 )
 from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH
-from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
+from celery_strategies.partitions import PartitionStore
 
 #: How often a job that is selected by its id is read, if it keeps changing before its edit.
 MAX_ATTEMPTS = 4

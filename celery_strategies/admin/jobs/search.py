@@ -42,7 +42,7 @@ from celery_strategies.broker.operations.limits import get_overrides
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.operations.workers import Worker, get_worker_name, get_workers
 from celery_strategies.broker.queues import build_queue_options
-from celery_strategies.cluster.stores import PartitionStore
+from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import read_settings
 from celery_strategies.unique.models import UniqueClaim
 from celery_strategies.unique.store import get_key

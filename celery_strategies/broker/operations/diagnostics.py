@@ -14,12 +14,6 @@ from celery_strategies.broker.store import Store
 PROBE_QUEUE = "strategies-doctor"
 
 
-def requires_full_coverage(store: Store) -> bool | None:
-    """Return whether a cluster stops when one shard is down. None if ``CONFIG`` is refused, as managed services do."""
-    [reply] = store.connection.pipeline(("CONFIG", "GET", "cluster-require-full-coverage"))
-    return b"yes" in reply if isinstance(reply, list) else None
-
-
 def probe_worker_commands(store: OperatorStore) -> None:
     """Run a worker's operations on a temporary queue, then delete its keys.
 

@@ -13,14 +13,15 @@ from typing import TYPE_CHECKING, Any
 
 from celery import Celery, Task, bootsteps
 from celery.result import AsyncResult
+from kombu import Producer
 
 from celery_strategies.broker.constants import UNRESOLVED_HEADER
-from celery_strategies.broker.subscriptions import Subscription, SubscriptionStore
 from celery_strategies.errors import invalid_setting
 from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.tenant import call_resolver
 from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict
 from celery_strategies.settings import Settings
+from celery_strategies.topics.store import Subscription, SubscriptionStore
 from celery_strategies.upstream.app import has_queue_selection
 
 if TYPE_CHECKING:
@@ -59,6 +60,11 @@ def get_subscription_ranks(app: Celery) -> dict[str, int]:
         for handler in get_handlers(app)
         if handler.queue_rank is not None
     }
+
+
+def restore_subscriptions(app: Celery, channel: Any) -> None:
+    """Save the subscriptions of the app's event handlers over a channel, in one attempt."""
+    SubscriptionStore(Producer(channel), {"max_retries": 0}).save(get_subscriptions(app))
 
 
 class EventBus:

@@ -10,8 +10,11 @@ from typing import Any, NamedTuple
 from kombu import Producer
 
 from celery_strategies.broker.full_redis import write_even_if_full
-from celery_strategies.broker.keys import Keys, KombuNames
+from celery_strategies.broker.publish import get_channel_keys
 from celery_strategies.errors import unsupported_broker
+
+#: What follows ``KEY_ROOT`` in the key of the hash. No script uses it.
+KEY = "subscriptions"
 
 
 class Subscription(NamedTuple):
@@ -64,7 +67,7 @@ class SubscriptionStore:
         def attempt() -> object:
             """Run the command once, over the producer's current channel."""
             channel = producer.channel
-            key = Keys(KombuNames(channel.global_keyprefix)).subscriptions
+            key = get_channel_keys(channel, channel.global_keyprefix).format(KEY)
             return write_even_if_full(channel, command, key, *arguments)
 
         return producer.connection.ensure(producer, attempt, **self._retry_policy)()

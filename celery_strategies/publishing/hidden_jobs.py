@@ -22,7 +22,6 @@ from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.publish import get_channel_keys, get_plain_client
 from celery_strategies.broker.scripts import get_templates
-from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.upstream.worker import REVOKE_RETENTION
 
@@ -61,7 +60,9 @@ def purge_hidden_jobs(channel: Any, queue: str, already_deleted: int) -> int:
         deleted = sum(each.purge(queue, priorities) for each in stores)
         if total := already_deleted + deleted:
             actor, details = audit.Actor.for_current_user(), {"queue": queue, "changed": total}
-            audit.add_entry(_borrow_store(channel, DEFAULT_PARTITION), actor, "purge", details)
+            audit.add_entry(
+                _borrow_store(channel, channel.global_keyprefix), actor, "purge", details
+            )
     except channel.connection_errors as error:
         raise OperationalError(str(error)) from error
     return deleted
@@ -84,13 +85,8 @@ def store_revokes(channel: Any, task_ids: Sequence[str]) -> None:
     Raises:
         OperationalError: The connection failed.
     """
-    stores = [default := _borrow_store(channel, DEFAULT_PARTITION)]
     try:
-        if partition_map := getattr(channel, "partition_map", None):
-            former = default.connection.execute("SMEMBERS", partition_map.registry_key)
-            others = {*partition_map.names, *map(bytes.decode, former)} - {DEFAULT_PARTITION}
-            stores += (_borrow_store(channel, each) for each in others)
-        for store in stores:
+        for store in _borrow_stores(channel):
             store.revoke(task_ids, *REVOKE_RETENTION)
     except ResponseError as error:
         logger.warning("Cannot store a revoke: %s. Only running workers know of it", error)
@@ -100,16 +96,19 @@ def store_revokes(channel: Any, task_ids: Sequence[str]) -> None:
 
 def _locate(channel: Any, queue: str) -> tuple[list[OperatorStore], tuple[int, ...]]:
     """Return the stores of a queue's partitions, and the priorities whose lists belong to it."""
-    partition_map = getattr(channel, "partition_map", None)
-    names = partition_map.get_partitions(queue) if partition_map else [DEFAULT_PARTITION]
-    stores = [_borrow_store(channel, each) for each in names]
+    stores = _borrow_stores(channel, queue)
     used = get_used_priorities(current_app, queue, channel.priority_steps)
     return stores, stores[0].keys.get_own_priorities(used)
 
 
-def _borrow_store(channel: Any, partition: str) -> OperatorStore:
+def _borrow_stores(channel: Any, queue: str | None = None) -> list[OperatorStore]:
+    """Return the stores of a queue's partitions, or of all. Only a cluster's channel has several."""
+    if hasattr(channel, "get_key_prefixes"):
+        return [_borrow_store(channel, each) for each in channel.get_key_prefixes(queue)]
+    return [_borrow_store(channel, channel.global_keyprefix)]
+
+
+def _borrow_store(channel: Any, prefix: str) -> OperatorStore:
     """Return a store that can send single commands and scripts over a channel. It raises the errors of redis-py."""
-    partition_map = getattr(channel, "partition_map", None)
-    prefix = partition_map.get_key_prefix(partition) if partition_map else channel.global_keyprefix
     connection: Any = SimpleNamespace(execute=get_plain_client(channel, prefix).execute_command)
     return OperatorStore(connection, get_channel_keys(channel, prefix or "").names)
