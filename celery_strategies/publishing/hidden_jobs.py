@@ -15,13 +15,11 @@ from celery import current_app
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.connection import ResponseError
-from celery_strategies.broker.keys import PARAMETER
 from celery_strategies.broker.models import QueueSpec
-from celery_strategies.broker.models.records import format_time_bound
 from celery_strategies.broker.operations import audit
+from celery_strategies.broker.operations.queries import count_due, has_own_keys
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.publish import get_channel_keys, get_plain_client
-from celery_strategies.broker.scripts import get_templates
 from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.upstream.worker import REVOKE_RETENTION
 
@@ -33,11 +31,10 @@ def count_due_jobs(channel: Any, queue: str) -> int | None:
 
     A job whose ETA is still to come does not count, since a stock worker would have taken it out of the queue.
     """
-    (stores, priorities), now = _locate(channel, queue), format_time_bound(time.time())
+    (stores, priorities), now = _locate(channel, queue), time.time()
     try:
         return sum(
-            each.count_backlog(queue, priorities).queued
-            + each.connection.execute("ZLEXCOUNT", each.keys.scheduled(queue), "-", now)
+            each.count_backlog(queue, priorities).queued + count_due(each, queue, now)
             for each in stores
         )
     except ResponseError:
@@ -55,7 +52,7 @@ def purge_hidden_jobs(channel: Any, queue: str, already_deleted: int) -> int:
     """
     stores, priorities = _locate(channel, queue)
     try:
-        if not any(_has_own_keys(each, QueueSpec(queue, priorities)) for each in stores):
+        if not any(has_own_keys(each, QueueSpec(queue, priorities)) for each in stores):
             return 0
         deleted = sum(each.purge(queue, priorities) for each in stores)
         if total := already_deleted + deleted:
@@ -66,17 +63,6 @@ def purge_hidden_jobs(channel: Any, queue: str, already_deleted: int) -> int:
     except channel.connection_errors as error:
         raise OperationalError(str(error)) from error
     return deleted
-
-
-def _has_own_keys(store: OperatorStore, queue: QueueSpec) -> bool:
-    """Return whether a queue has keys that Kombu's purge has left."""
-    keys, name = store.keys, queue.name
-    templates = (each for each in get_templates().values() if PARAMETER.findall(each) == ["queue"])
-    own_keys = [keys.format(each, name) for each in templates]
-    try:
-        return bool(store.connection.execute("EXISTS", *own_keys, *keys.kombu_lists([queue])))
-    except ResponseError:  # An ACL may forbid these keys to an app that does not use the package.
-        return False
 
 
 def store_revokes(channel: Any, task_ids: Sequence[str]) -> None:

@@ -91,7 +91,7 @@ def redirect_app(app: Celery, socket_path: str) -> Iterator[Celery]:
             for name in upstream.TASK_BACKEND_ATTRIBUTES:
                 if isinstance(inspect.getattr_static(task, name, None), RedisBackend):
                     own = RedisBackend(app=app, url=f"socket://{socket_path}")
-                    stack.callback(upstream.close_redis_backend, own)
+                    stack.callback(_close_backend, own)
                     override(vars(task), name, own)
         stack.callback(_disconnect, app, socket_path)
         _close_clients()
@@ -147,5 +147,11 @@ def _disconnect(app: Celery, socket_path: str) -> None:
         # A key describes a connection. There are several if the transport options have changed.
         for key in [key for key in group if socket_path in str(key)]:
             dict.pop(group, key).force_close_all()
-    if isinstance(backend := upstream.get_existing_backend(app), RedisBackend):
-        upstream.close_redis_backend(backend)
+    _close_backend(upstream.get_existing_backend(app))
+
+
+def _close_backend(backend: Any) -> None:
+    """Close the connections of a result backend, if it uses Redis."""
+    if isinstance(backend, RedisBackend):
+        upstream.stop_result_consumer(backend)
+        backend.client.connection_pool.disconnect()

@@ -203,9 +203,8 @@ def forget_connections(app: Celery) -> Iterator[None]:
         yield
 
 
-def close_redis_backend(backend: Any) -> None:
-    """Close the connections of Celery's Redis backend."""
+def stop_result_consumer(backend: Any) -> None:
+    """End the subscriptions of Celery's Redis backend for good."""
     backend.result_consumer.stop()
     # A result that is collected later would otherwise connect again to unsubscribe.
     backend.result_consumer._pubsub = None
-    backend.client.connection_pool.disconnect()

@@ -112,7 +112,7 @@ def wrap_clients(backend: Any, wrap: Callable[[Any], Any]) -> bool:
     create_client = backend._create_client
     backend._create_client = lambda **params: wrap(create_client(**params))
     if "client" in vars(backend):
-        wrap(backend.client)
+        wrap(vars(backend)["client"])
     return True
 
 

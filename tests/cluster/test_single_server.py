@@ -54,7 +54,7 @@ with app.connection_for_write() as connection:
 app.control.revoke("id")
 
 client = celery_strategies.Client(app)
-assert client.snapshot().queues["celery"].counts.backlog == 1
+assert client.get_snapshot().queues["celery"].counts.backlog == 1
 client.set_limit(queue="celery", to=1)
 client.pause(queue="celery")
 run_checks(app)

@@ -20,6 +20,7 @@ from kombu import Exchange, Queue
 from celery_strategies import Client, StrategiesError
 from celery_strategies.testing import redirect, server
 from celery_strategies.testing.worker import open_worker
+from celery_strategies.upstream.app import unwrap_app
 from tests.support.waiting import wait_until
 
 
@@ -198,10 +199,10 @@ def test_each_test_declares_its_exchanges_again(app, temporary):
 
 
 def test_the_app_is_the_current_one_only_during_the_test(app, temporary):
-    before = redirect._unwrap(current_app)
+    before = unwrap_app(current_app)
     with open_worker(app, temporary):
         assert redirect.get_current_app() is app
-    assert redirect._unwrap(current_app) is before
+    assert unwrap_app(current_app) is before
 
 
 def test_a_missing_app_is_explained(monkeypatch):

@@ -29,8 +29,17 @@ SUBCLASSES = {
 }
 #: Celery has this from version 5.7 on.
 NEWER_NAMES = {"_chord_part_return_script"}
-#: Strings that look like private names: internal transport options, a Lua module, a suffix, and a NamedTuple's method.
-OWN_STRINGS = {"_base_keyprefix", "_event_prefix", "_partition", "_prelude", "_s", "_asdict"}
+#: Strings that look like private names, but are ours or Python's.
+OWN_STRINGS = {
+    "_asdict",
+    "_base_keyprefix",
+    "_checkpointer_",
+    "_event_prefix",
+    "_partition",
+    "_prelude",
+    "_s",
+    "_thread",
+}
 
 
 def read_modules():
@@ -54,7 +63,7 @@ def find_private_names(tree):
 @cache
 def get_foreign_names(base):
     """Return the private names of a class if it belongs to one of the projects."""
-    if base.__module__.partition(".")[0] not in PROJECTS:
+    if base.__module__.partition(".")[0] not in PROJECTS or issubclass(base, tuple):
         return set()
     attributes = re.findall(r"\bself\.(_[a-zA-Z]\w*)", inspect.getsource(base))
     return {*filter(PRIVATE.fullmatch, vars(base)), *attributes}

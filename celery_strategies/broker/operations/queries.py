@@ -14,6 +14,8 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 from celery_strategies.broker import constants
 from celery_strategies.broker.batching import execute_batched, scan_keys
+from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.keys import PARAMETER
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
     INDEFINITELY,
@@ -26,6 +28,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.models.records import format_time_bound, parse_member
 from celery_strategies.broker.operations.limits import get_limits
+from celery_strategies.broker.scripts import get_templates
 from celery_strategies.broker.store import Store
 from celery_strategies.strategies import compute_demand
 from celery_strategies.utils import batched, is_number
@@ -170,6 +173,17 @@ def find_used_queues(store: Store, queues: Sequence[QueueSpec]) -> set[str]:
     return {queue.name for queue, count in zip(queues, counts, strict=True) if count}
 
 
+def has_own_keys(store: Store, queue: QueueSpec) -> bool:
+    """Return whether a queue has keys that Kombu's purge has left."""
+    keys, name = store.keys, queue.name
+    templates = (each for each in get_templates().values() if PARAMETER.findall(each) == ["queue"])
+    own_keys = [keys.format(each, name) for each in templates]
+    try:
+        return bool(store.connection.execute("EXISTS", *own_keys, *keys.kombu_lists([queue])))
+    except ResponseError:  # An ACL may forbid these keys to an app that does not use the package.
+        return False
+
+
 def get_retention(store: Store) -> Retention:
     """Return how many failed jobs are kept."""
     values = store.connection.execute("HMGET", store.keys.retention, *Retention._fields)
@@ -198,6 +212,13 @@ def count_keys(store: Store) -> int:
 def count_scheduled(store: Store, queue: str) -> int:
     """Return the number of a queue's scheduled jobs."""
     return store.connection.execute("ZCARD", store.keys.scheduled(queue))
+
+
+def count_due(store: Store, queue: str, now: float) -> int:
+    """Return the number of a queue's scheduled jobs whose ETA has passed."""
+    return store.connection.execute(
+        "ZLEXCOUNT", store.keys.scheduled(queue), "-", format_time_bound(now)
+    )
 
 
 def count_unreported(store: Store, queue: str) -> int:
