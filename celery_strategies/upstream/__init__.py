@@ -1,7 +1,7 @@
 """Every change to Celery, Kombu, billiard and redis-py, and every use of their private names.
 
-Read this folder to support a new release. ``tests/upstream`` checks the names. Apart from ``patches``, the modules are
-divided by what they may import:
+Read this folder to support a new release. ``tests/upstream`` checks the names, and ``admin/checks/versions.py`` has the
+bugs of older releases. Apart from ``patches``, the modules are divided by what they may import:
 
 * ``app`` is for every process, and imports neither redis-py nor Celery's worker.
 * ``broker`` imports no Celery.

@@ -9,6 +9,9 @@ from kombu import Connection
 
 from celery_strategies.publishing.sender import StrategiesSender
 from celery_strategies.upstream import app as upstream
+from tests.publishing import conftest
+
+broker, make_app = conftest.broker, conftest.make_app
 
 
 def test_task_stack_holds_the_running_task(make_app):

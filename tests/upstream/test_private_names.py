@@ -63,9 +63,11 @@ def find_private_names(tree):
 @cache
 def get_foreign_names(base):
     """Return the private names of a class if it belongs to one of the projects."""
-    if base.__module__.partition(".")[0] not in PROJECTS or issubclass(base, tuple):
+    if base.__module__.partition(".")[0] not in PROJECTS:
         return set()
-    attributes = re.findall(r"\bself\.(_[a-zA-Z]\w*)", inspect.getsource(base))
+    tree = ast.parse(inspect.getsource(import_module(base.__module__)))
+    own = [node for node in tree.body if getattr(node, "name", None) == base.__name__]
+    attributes = re.findall(r"\bself\.(_[a-zA-Z]\w*)", "\n".join(map(ast.unparse, own)))
     return {*filter(PRIVATE.fullmatch, vars(base)), *attributes}
 
 
@@ -84,8 +86,8 @@ def test_no_string_names_a_private_attribute_of_another_project():
 def test_only_the_listed_subclasses_inherit_private_names_and_all_of_those_exist():
     found = {}
     for module, tree in read_modules():
-        if module.endswith((".eventlet", ".gevent", ".apps")) or ".web" in module:
-            continue  # They need other packages, and extend none of the projects' classes.
+        if module.endswith(".eventlet"):
+            continue  # Importing eventlet warns that it is deprecated.
         for node in tree.body:
             if isinstance(node, ast.ClassDef) and node.bases:
                 bases = getattr(import_module(module), node.name).__mro__
