@@ -7,7 +7,7 @@ import time
 from unittest.mock import MagicMock
 
 import pytest
-from kombu import Exchange
+from kombu import Connection, Exchange
 
 from celery_strategies.worker import restore
 from tests.support.waiting import wait_until
@@ -123,6 +123,7 @@ def test_a_failed_restore_is_repeated_only_after_a_heartbeat(monkeypatch):
     """Otherwise a frozen Redis would block the main process again and again."""
     monkeypatch.setattr(restore, "RETRY_DELAY", 0)
     consumer = MagicMock()
+    consumer.pool.context.broker.servers = [Connection("redis://")]
     connect, worker = consumer.pool.context.broker.open_channel, consumer.pool.table.worker
     connect.side_effect, worker.heartbeat_at = TimeoutError, time.monotonic()
     restorer = restore.StateRestorer(consumer, lambda: None)
