@@ -45,6 +45,7 @@ def test_system_check_reports_each_invalid_setting() -> None:
         assert result.stderr.count(problem) == 1
 
 
+@pytest.mark.skipif(celery.VERSION < (5, 4), reason="delay_on_commit came with Celery 5.4")
 def test_jobs_get_the_request_tenant_including_delay_on_commit(
     broker: Broker,
 ) -> None:
