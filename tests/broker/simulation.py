@@ -719,7 +719,7 @@ class Simulation:
                 wants_dormancy=not renew,
             )
             if renew or any(options[queue].single_active for queue in info.queues):
-                assert (reply.is_dormant, reply.interval) == (False, 0.5)
+                assert (reply.is_dormant, reply.interval) == (False, 0.5), "a lock owner is dormant"
             for queue in reply.queues_to_unblock:
                 self.store.unblock_tenants(queue)
             held = {}
