@@ -35,7 +35,6 @@ from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.store import Store
-from celery_strategies.broker.usage.storage import get_usage
 from celery_strategies.cluster.stores import open_partitions
 from celery_strategies.ipc.control_log import AddQueue
 from celery_strategies.ipc.reports import ReportWriter
@@ -45,6 +44,7 @@ from celery_strategies.publishing.batch import publish_batch
 from celery_strategies.settings.loader import RECOMMENDED
 from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
 from celery_strategies.sidecar.main import Sidecar
+from celery_strategies.stats.store import get_usage
 from tests.support.processes import get_cpu_time
 from tests.support.redis_cluster import PARTITIONS, RedisCluster
 from tests.support.redis_server import RedisServer
@@ -268,9 +268,7 @@ def measure_busiest(url: str, servers: Sequence[RedisServer]) -> tuple[float, fl
     )
 
     def count_done() -> int:
-        counters = [
-            get_usage(each, "jobs", 0, 1).counters for each in partitions.get_mapped("jobs")
-        ]
+        counters = [get_usage(each, "jobs", 0, 1)[0] for each in partitions.get_mapped("jobs")]
         return sum(task.succeeded for each in counters for task in each.tasks.values())
 
     def measure(count: int, publish: Callable[[], object]) -> float:

@@ -12,7 +12,7 @@ from typing import Any
 #: The import paths, within this package, of what each seam has. They are called in this order.
 SEAMS = {
     # Modules whose ``TEMPLATES``, constants and enums the scripts can use. See ``broker/scripts.py``.
-    "lua_names": ("resumable.keys", "resumable.models", "unique.keys"),
+    "lua_names": ("resumable.keys", "resumable.models", "stats.keys", "unique.keys"),
     # (app, settings) as a worker starts. Raises ImproperlyConfigured for an invalid option of a task.
     "validate_tasks": ("resumable.options:validate_tasks", "unique.declarations:validate_tasks"),
     # (app, settings, options) as a worker starts, and for ``doctor``. Yields findings.
@@ -29,6 +29,9 @@ SEAMS = {
     "on_start": ("resumable.job:attach_checkpointer",),
     # (envelope) if Celery retries the job of a dead child. Returns the message properties that the retry inherits.
     "lost_job_properties": ("resumable.job:get_saved_properties",),
+    # (worker) returns a duty of the sidecar. That calls its ``on_heartbeat(reply)``, steps through ``run(store)`` when
+    # ``next_run`` has come, and the worker's last process calls ``finish(store)``.
+    "sidecar_duties": ("stats.reporter:UsageReporter",),
 }
 
 

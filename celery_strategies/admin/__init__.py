@@ -24,8 +24,10 @@ from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
 from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.workers import Worker
-from celery_strategies.broker.usage.ledger import RESOLUTIONS
-from celery_strategies.broker.usage.models import (
+from celery_strategies.checks import Finding
+from celery_strategies.simulation.strategy import simulate_strategy
+from celery_strategies.stats.buckets import RESOLUTIONS
+from celery_strategies.stats.models import (
     COUNTERS,
     Stats,
     Usage,
@@ -33,8 +35,6 @@ from celery_strategies.broker.usage.models import (
     UsageCounters,
     shorten_name,
 )
-from celery_strategies.checks import Finding
-from celery_strategies.simulation.strategy import simulate_strategy
 
 __all__ = [
     "COUNTERS",

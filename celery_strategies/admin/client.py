@@ -55,13 +55,13 @@ from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.operations.editing import Edit
 from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.queues import is_broadcast
-from celery_strategies.broker.usage.ledger import select_resolution
-from celery_strategies.broker.usage.models import UsageByTenant
-from celery_strategies.broker.usage.storage import get_usage
 from celery_strategies.cluster.routes import validate_override
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, truncate_line
 from celery_strategies.settings import ALL_TENANTS, parse_limit_rule, read_settings, validate_name
+from celery_strategies.stats.buckets import Resolution
+from celery_strategies.stats.models import UsageByTenant
+from celery_strategies.stats.store import get_usage
 
 Name: TypeAlias = str | int | UUID
 Method = TypeVar("Method", bound=Callable[..., object])
@@ -169,7 +169,7 @@ class Client:
     def get_usage_history(self, queue: str, period: float) -> list[UsageByTenant]:
         """Read a queue's usage in each interval of a recent period.
 
-        An interval is a minute for up to 10 minutes, 10 minutes for up to 2 hours, and otherwise an hour. On a
+        An interval is 15 seconds for up to 10 minutes, 10 minutes for up to 2 hours, and otherwise an hour. On a
         cluster, the figures are the totals of the partitions to which the queue is mapped.
 
         Args:
@@ -180,10 +180,11 @@ class Client:
             The intervals, oldest first, including those without usage. None begins before the queue's first
             job, and the last ends now. The list is empty if the queue has had no job for a week.
         """
-        length, now = select_resolution(period).interval, queries.get_time(self.store)
+        length, now = Resolution.select(period).interval, queries.get_time(self.store)
         parts = defaultdict[float, list[UsageByTenant]](list)
         for each in self.store.partitions.get_mapped(queue):
-            for interval in get_usage(each, queue, now, period).intervals:
+            _, intervals = get_usage(each, queue, now, period)
+            for interval in intervals:
                 parts[interval.start // length].append(interval)
         return [UsageByTenant.add_up(parts[number]) for number in sorted(parts)]
 

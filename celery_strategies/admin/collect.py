@@ -35,14 +35,14 @@ from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.broker.operations.limits import Limit, get_limits, get_overrides
 from celery_strategies.broker.operations.queries import JobList, StoredQueue
 from celery_strategies.broker.operations.workers import RunningJob, Worker, count_slots, get_workers
-from celery_strategies.broker.usage.models import DEFAULT_PERIOD, Stats, UsageByTenant, shorten_name
-from celery_strategies.broker.usage.storage import get_usage
 from celery_strategies.cluster.nodes import CLUSTER_ERRORS, Cluster, get_slot
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.cluster.stores import PartitionStore, get_cluster
 from celery_strategies.errors import truncate_line
 from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.settings import LimitRule
+from celery_strategies.stats.models import DEFAULT_PERIOD, Stats, UsageByTenant, shorten_name
+from celery_strategies.stats.store import get_usage
 from celery_strategies.unique.store import count_keys
 
 #: A database with more keys, such as results, is scanned for queues only on request.
@@ -68,7 +68,7 @@ def collect_snapshot(
         app: Its configured queues are included even if Redis does not know them yet.
         store: A connection from :func:`~celery_strategies.admin.connection.connect`.
         usage_period: The seconds that the usage of queues and tenants covers, at most a day. Its start is rounded
-            down: to a whole minute for up to 10 minutes, to 10 minutes for up to 2 hours, and otherwise to an hour.
+            down: to 15 seconds for up to 10 minutes, to 10 minutes for up to 2 hours, and otherwise to an hour.
         thorough: Scan even a large database for the queues that only producers know.
         tenant: Of a queue with too many tenants to list, read this one and few others.
 

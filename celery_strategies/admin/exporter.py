@@ -20,8 +20,9 @@ from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.formatting import OTHERS
 from celery_strategies.admin.snapshot import COUNTED_STATES, Partition, Queue, Snapshot
-from celery_strategies.broker.usage.models import BOUNDS, Histogram, OutcomeKind, Usage
+from celery_strategies.broker.models.stats import BOUNDS, OutcomeKind
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
+from celery_strategies.stats.models import Histogram, Usage
 
 logger = logging.getLogger(__name__)
 
@@ -127,6 +128,9 @@ METRICS = {
     ),
 }
 
+#: The metric of each counter of ``Stats`` that is not an outcome of ``attempts_total``.
+TASK_COUNTERS = {"merged": "merged_calls_total", "yielded": "yields_total"}
+
 #: All histograms, named in the same way.
 HISTOGRAMS = {
     "runtime_seconds": Metric("Run time of the attempts that have ended.", ("task",)),
@@ -230,10 +234,9 @@ class MetricsCollector(Collector):
         yield "failed_dropped_total", (queue.name,), queue.failed_dropped
         yield "unique_keys", (queue.name,), queue.unique_keys
         for task, activity in queue.activity_by_task.items():
-            if activity.totals.merged:
-                yield "merged_calls_total", (queue.name, task), activity.totals.merged
-            if activity.totals.yielded:
-                yield "yields_total", (queue.name, task), activity.totals.yielded
+            for counter, metric in TASK_COUNTERS.items():
+                if count := getattr(activity.totals, counter):
+                    yield metric, (queue.name, task), count
             for outcome in get_args(OutcomeKind):
                 yield (
                     "attempts_total",
@@ -263,7 +266,7 @@ class MetricsCollector(Collector):
                 yield "tenant_slot_seconds_total", labels, usage.slot_seconds
                 yield "tenant_starts_total", labels, usage.starts
                 yield "tenant_failures_total", labels, usage.failures
-        recent = {OTHERS: queue.usage.others.copy()}
+        recent = {OTHERS: Usage.add_up([queue.usage.others])}
         for name, usage in queue.usage.tenants.items():
             recent.setdefault(_get_label(name) if name in named else OTHERS, Usage()).add(usage)
         for label, usage in recent.items():

@@ -16,8 +16,8 @@ from celery_strategies.broker.models import LimitId, QueueOptions, Retention
 from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.operations.workers import RunningJob, Worker
-from celery_strategies.broker.usage.models import Stats, Usage, UsageByTenant, UsageCounters
 from celery_strategies.errors import StrategiesError, suggest_name
+from celery_strategies.stats.models import Stats, Usage, UsageByTenant, UsageCounters
 
 #: More than the three retries that Celery allows a job by default.
 MIN_FLAGGED_RETRIES = 4

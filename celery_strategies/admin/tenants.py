@@ -9,7 +9,7 @@ from heapq import nlargest
 
 from celery_strategies.admin.snapshot import Queue, TenantState, Wait
 from celery_strategies.admin.wait import get_oldest
-from celery_strategies.broker.usage.models import Usage, UsageByTenant, shorten_name
+from celery_strategies.stats.models import Usage, UsageByTenant, shorten_name
 
 #: The overview lists this many tenants: those of its chart, and others for their waits.
 MAX_LISTED = 7

@@ -121,8 +121,6 @@ MAX_TASK_NAME_BYTES = 200
 MAX_TENANT_NAME_BYTES = 512
 #: The most tenants that a usage report, or one interval of a queue's usage, has by name.
 MAX_USAGE_NAMES = 50
-#: A queue's usage reports are added to its ledger when there are this many.
-REPORTS_PER_FOLD = 16
 #: Two fields of the hashes in which scripts count: the time of the first count, and the failures of the tenants
 #: beyond ``MAX_USAGE_NAMES``.
 COUNTED_AT_FIELD, OTHER_TENANTS_FIELD = f"{ID_SEPARATOR}at", f"{ID_SEPARATOR}others"

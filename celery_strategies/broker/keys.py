@@ -45,8 +45,6 @@ TEMPLATES = {
     "worker": "worker:<id>",
     "requeued": "requeued:<id>",
     "broadcast_number": "broadcast_number:<id>",
-    "usage_report_number": "usage_report_number:<id>",
-    "usage_queues": "usage_queues",
     "limit": "limit:<limit>",
     "blocked_queues": "blocked_queues:<limit>",
     "last_holder": "last_holder:<limit>",
@@ -70,8 +68,6 @@ TEMPLATES = {
     "evictable": "{<queue>}:evictable",
     "protected": "{<queue>}:protected",
     "stats": "{<queue>}:stats",
-    "usage": "{<queue>}:usage",
-    "usage_reports": "{<queue>}:usage_reports",
     "usage_failures": "{<queue>}:usage_failures",
     "subqueues": "{<queue>}:subqueues:<priority>",
     "loads": "{<queue>}:loads:<priority>",
@@ -122,7 +118,6 @@ class Keys:
         self.overrides = self._build("overrides")
         self.plans = self._build("plans")
         self.retention = self._build("retention")
-        self.usage_queues = self._build("usage_queues")
         self.nothing = self._build("nothing")
 
     def kombu_list(self, queue: str, priority: int = 0) -> str:
@@ -219,12 +214,9 @@ class Keys:
         """Return the key that exists while a queue's backlog is being classified."""
         return self._build("classifier", queue)
 
-    def usage(self, queue: str) -> tuple[str, ...]:
-        """Return the keys of a queue's usage: the ledger, the reports that it lacks, and the latest counts."""
-        return tuple(
-            self._build(name, queue)
-            for name in ("usage", "usage_reports", "usage_failures", "stats")
-        )
+    def stats(self, queue: str) -> tuple[str, str]:
+        """Return the keys of the two hashes in which scripts count how a queue's jobs end."""
+        return self._build("stats", queue), self._build("usage_failures", queue)
 
     def audit_log(self, stream: str) -> str:
         """Return the key of one of the audit log's streams."""

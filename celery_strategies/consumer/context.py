@@ -15,6 +15,7 @@ from functools import partial
 from kombu import Connection
 from kombu.utils.compat import detect_environment
 
+from celery_strategies import features
 from celery_strategies.broker.connect import REPLY_TIMEOUT, Broker, split_failover_list
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
@@ -27,7 +28,6 @@ from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL, Settings
 from celery_strategies.sidecar.context import SidecarConfig
 from celery_strategies.sidecar.heartbeat import send_heartbeat
 from celery_strategies.sidecar.process import SidecarProcess
-from celery_strategies.sidecar.reporter import UsageReporter
 from celery_strategies.strategies import get_strategy_name
 from celery_strategies.system import create_anonymous_file, start_native_thread, wait_readable
 
@@ -118,6 +118,7 @@ class WorkerContext(SlotContext):
         self._has_credential_provider = any(
             getattr(server, "credential_provider", None) for server in self.broker.servers
         )
+        self._duties = [create(self) for create in features.load("sidecar_duties")]
         self.sidecar = self._start_sidecar()
         self.supervise_sidecar()
 
@@ -230,7 +231,8 @@ class WorkerContext(SlotContext):
                 store.connection.redirect_timeout = REPLY_TIMEOUT
                 store.unregister(self.worker_id, stages=self.table.get_all_stages(self.worker_id))
                 with suppress(*REDIS_ERRORS):
-                    UsageReporter(self).finish(store)
+                    for duty in self._duties:
+                        duty.finish(store)
                     self._log_stranded_jobs(store)
         except REDIS_ERRORS as error:
             logger.warning(

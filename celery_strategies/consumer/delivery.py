@@ -23,8 +23,7 @@ from celery_strategies.broker.models import (
     Reservation,
     decode_envelope,
 )
-from celery_strategies.broker.usage.encoding import encode_stats_entry
-from celery_strategies.broker.usage.models import OutcomeKind
+from celery_strategies.broker.models.stats import OutcomeKind, encode_stats_entry
 from celery_strategies.consumer.outcomes import (
     Aborted,
     Discarded,

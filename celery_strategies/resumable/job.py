@@ -27,8 +27,8 @@ from kombu.utils.encoding import ensure_bytes
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, DUE_AT_PROPERTY
 from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, Envelope, encode_properties
+from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.broker.store import Store
-from celery_strategies.broker.usage.encoding import encode_yield_entry
 from celery_strategies.consumer.outcomes import Aborted, Ending, Failed, Lost, Outcome, Requeued
 from celery_strategies.errors import CheckpointError, JobCancelled, JobInterrupted, JobYielded
 from celery_strategies.execution import coroutines, upstream
@@ -353,7 +353,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
             # If this process dies from now on, the job must resume. It may be back in its queue already.
             job.slot.set_phase(Phase.FETCHED)
             logger.info("Task %s yields at a checkpoint", name)
-            job.slot.state.stats_entry = encode_yield_entry(self._task_name)
+            job.slot.state.stats_entry = encode_stats_entry("yielded", self._task_name)
             job.settle(self._build_yield())
             # If another queue took the slot, one job after the other would yield for the same waiting job.
             job.slot.preferred_queue = self.waiting_queue

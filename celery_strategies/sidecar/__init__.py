@@ -1,6 +1,6 @@
 """The sidecar: a process beside each worker that does the periodic work, so that no job can delay that work.
 
 ``main`` has the loop, which promotes, classifies and maintains by itself, and calls ``heartbeat``, ``waker``,
-``recoverer`` and ``reporter`` for the other duties. ``process`` starts and supervises the sidecar from the worker's
+``recoverer`` and the features for the other duties. ``process`` starts and supervises the sidecar from the worker's
 main process, and ``health`` answers probes. Times are ``time.monotonic()`` seconds.
 """

@@ -12,6 +12,7 @@ import time
 from collections.abc import Hashable, Iterator
 from contextlib import suppress
 
+from celery_strategies import features
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, is_read_only
 from celery_strategies.broker.models import (
     STARVATION_REMEDY,
@@ -27,7 +28,6 @@ from celery_strategies.sidecar.context import SidecarContext
 from celery_strategies.sidecar.health import answer_probes
 from celery_strategies.sidecar.heartbeat import Heartbeat
 from celery_strategies.sidecar.recoverer import Recoverer
-from celery_strategies.sidecar.reporter import UsageReporter
 from celery_strategies.sidecar.waker import Waker
 from celery_strategies.system import open_exit_notifier, wait_readable
 
@@ -54,7 +54,7 @@ class Sidecar:
         self.heartbeat = Heartbeat(context)
         self.waker = Waker(context)
         self.recoverer = Recoverer(context)
-        self.reporter = UsageReporter(context)
+        self._duties = [create(context) for create in features.load("sidecar_duties")]
         self._worker = context.table.worker
         self._worker.needs_promotion = True
         self._poll_at = 0.0
@@ -100,7 +100,8 @@ class Sidecar:
         if not self._worker.stopped:
             self.recoverer.recover_own_worker()
             with suppress(*REDIS_ERRORS):
-                self.reporter.finish(self.context.store)
+                for duty in self._duties:
+                    duty.finish(self.context.store)
 
     def _is_worker_running(self) -> bool:
         """Return whether the main process is alive and has not finished its shutdown."""
@@ -125,14 +126,16 @@ class Sidecar:
         now = time.monotonic()
         if self.heartbeat.is_due(now) and (reply := self.heartbeat.send(now)):
             self.waker.on_heartbeat(reply)
-            self.reporter.on_heartbeat(reply)
+            for duty in self._duties:
+                duty.on_heartbeat(reply)
             self._start_requested_work(reply)
             self._start_periodic_work(now, reply)
             self._poll(now)
         elif now >= self._poll_at:
             self._poll(now, only_after_fetch=True)
-        if now >= self.reporter.next_run:
-            self._operations.setdefault("report", self.reporter.report(self.context.store))
+        for duty in self._duties:
+            if now >= duty.next_run:
+                self._operations.setdefault(duty, duty.run(self.context.store))
         if self._worker.needs_promotion or now >= self._worker.promote_at:
             self._promote(now)
         self._classify()

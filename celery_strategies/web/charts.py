@@ -20,7 +20,7 @@ PERIODS = dict(zip(("10 min", "2 h", "24 h"), RESOLUTIONS, strict=True))
 #: The chart of slots names this many tenants, and the style sheet has this many colours for them.
 MAX_AREAS, COLORS = 5, 10
 #: Workers report a second or two late, so a shorter interval would be drawn too low. It is joined to its neighbour.
-MIN_STEP_SECONDS = 15
+MIN_STEP_SECONDS = 10
 #: A legend shows the value of the whole range, in the same form as the figures beside the chart.
 FORMATS: dict[str, Callable[[float | None], str]] = {
     "slots": "{:.2f}".format,

@@ -11,7 +11,7 @@ from celery_strategies.admin import Client, check_jobs
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import QueueOptions, QueueSpec
-from celery_strategies.broker.usage.encoding import encode_stats_entry
+from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.settings import LimitRule
 
 MINUTE = 60

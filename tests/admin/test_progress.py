@@ -161,7 +161,7 @@ def test_a_malformed_checkpoint_is_not_shown(app, send, store, value):
 def test_yields_are_counted_but_are_no_attempts(app, redis, store, make_worker, command):
     make_worker().drain()
     redis.client.hset(
-        store.keys.usage("jobs")[-1],
+        store.keys.stats("jobs")[0],
         mapping={"yielded::work": 3, COUNTED_AT_FIELD: 1000 * redis.client.time()[0] - 1000},
     )
     assert "3 yields" in command("tasks")

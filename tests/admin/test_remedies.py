@@ -15,7 +15,7 @@ from celery_strategies import checks, setup
 from celery_strategies.admin import run_checks
 from celery_strategies.admin.checks import doctor
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, TaskLimit
-from celery_strategies.broker.usage.encoding import encode_stats_entry
+from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.settings import LimitRule
 
 

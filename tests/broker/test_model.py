@@ -37,7 +37,6 @@ from celery_strategies.broker.scripts import load_library, load_script
 from celery_strategies.broker.store import base
 from celery_strategies.broker.store import queues as queue_operations
 from celery_strategies.broker.store import reservations as reservation_operations
-from celery_strategies.broker.usage.storage import fold_reports
 from celery_strategies.settings import ALL_TENANTS, LimitRule
 from celery_strategies.strategies import STRATEGIES
 from celery_strategies.unique.models import UniqueClaim
@@ -411,7 +410,9 @@ class RandomRun(LongJobSimulation):
                 del self.unreported[name]
 
     def report_usage(self) -> None:
-        """Send a report, and sometimes fold the list. Either call may be repeated, and the report also much later."""
+        """Send a report, which may be repeated, also much later. Another is often halfway until the next time."""
+        if self.chance(0.7):
+            self.usage.end_slow_reports()
         queue, choice = self.draw_queue(), self.random.choice
         call = self.usage.report(choice(self.workers).id, queue, choice(self.tenants))
         self.store.loses_next_reply = self.chance(0.3)
@@ -419,9 +420,7 @@ class RandomRun(LongJobSimulation):
         self.sent_calls.append(call)
         self.usage.check(queue)
         if self.chance(0.4):
-            self.store.loses_next_reply = self.chance(0.3)
-            list(fold_reports(self.store, queue))
-            self.usage.check(queue)
+            self.usage.begin_slow_report(queue, choice(self.tenants))
 
     def retry_failed_job(self) -> None:
         queue = self.draw_queue()

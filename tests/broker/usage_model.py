@@ -1,16 +1,19 @@
-"""What a queue's usage counters must show in the model test, whatever is lost, repeated or folded."""
+"""What a queue's usage counters must show in the model test, whatever is lost, repeated or late."""
 
 from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from functools import partial
 
 from celery_strategies.broker.store import Store
-from celery_strategies.broker.usage import storage
-from celery_strategies.broker.usage.encoding import encode_report
-from celery_strategies.broker.usage.models import Usage, UsageByTenant
+from celery_strategies.stats.models import Usage, UsageByTenant
+from celery_strategies.stats.store import get_usage, send_report
+from tests.support.usage import report_usage, run_to_end
+
+ONE_SECOND = Usage(slot_seconds=1)
+ONE_SECOND.add_start(2)
 
 
 class UsageModel:
@@ -19,6 +22,8 @@ class UsageModel:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._numbers = itertools.count(1)
+        #: The reports that have read the statistics, and not written them yet. Each is from a worker of its own.
+        self._halfway: list[tuple[Generator[None, None, bool], str, str | None]] = []
         self._expected = defaultdict[str, dict[str | None, Usage]](lambda: defaultdict(Usage))
 
     def add_failure(self, queue: str, tenant: str | None) -> None:
@@ -26,14 +31,25 @@ class UsageModel:
 
     def report(self, worker_id: str, queue: str, tenant: str | None) -> Callable[[], object]:
         """Return the call that reports one second of one job. The caller must make it at least once."""
-        usage = Usage(slot_seconds=1)
-        usage.add_start(2)
-        self._expected[queue][tenant].add(usage)
-        reports = {queue: encode_report(UsageByTenant(tenants={tenant: usage}))}
-        return partial(storage.send_reports, self._store, worker_id, next(self._numbers), reports)
+        self._expected[queue][tenant].add(ONE_SECOND)
+        report = UsageByTenant(tenants={tenant: ONE_SECOND})
+        return partial(report_usage, self._store, worker_id, next(self._numbers), queue, report)
+
+    def begin_slow_report(self, queue: str, tenant: str | None) -> None:
+        report = UsageByTenant(tenants={tenant: ONE_SECOND})
+        steps = send_report(self._store, f"slow{next(self._numbers)}", 1, queue, report)
+        next(steps)
+        self._halfway.append((steps, queue, tenant))
+
+    def end_slow_reports(self) -> None:
+        """Jobs may have ended and other workers may have reported meanwhile. A report counts if Redis says so."""
+        while self._halfway:
+            steps, queue, tenant = self._halfway.pop()
+            if run_to_end(steps):
+                self._expected[queue][tenant].add(ONE_SECOND)
 
     def check(self, queue: str) -> None:
-        counters, _ = storage.get_usage(self._store, queue, 0, 1)
+        counters, _ = get_usage(self._store, queue, 0, 1)
         expected = dict(self._expected[queue])
         assert counters.tenants == expected, f"the usage is {counters.tenants}, not {expected}"
         assert counters.total == Usage.add_up(expected.values()), "wrong total of usage"

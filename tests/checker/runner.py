@@ -34,12 +34,12 @@ LASTING_KEYS = (
     r"strategies:(revision|clock|usage_queues|"
     r"(usage_report_number|requeued):.*|"
     r"limit:(queue:\w+|task:[^[]+)|"
-    r"\{\w+\}:(stats.*|usage.*|run_times))"
+    r"\{\w+\}:(stats|usage.*|run_times))"
 )
 #: In seconds.
 MAX_TTL = 60
 #: The keys that hold kept jobs, revokes and statistics, each of which has a bound of its own.
-BOUNDED_KEYS = rf"strategies:(audit_log:.*|revoked|\{{\w+\}}:(stats.*|usage.*)|{KEPT_JOB_KEYS})"
+BOUNDED_KEYS = rf"strategies:(audit_log:.*|revoked|\{{\w+\}}:(stats|usage.*)|{KEPT_JOB_KEYS})"
 
 
 def run_seed(config: Configuration, folder: Path) -> None:

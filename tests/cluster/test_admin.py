@@ -21,8 +21,6 @@ from celery_strategies.admin.connection import connect
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.limits import get_overrides
-from celery_strategies.broker.usage.encoding import encode_report
-from celery_strategies.broker.usage.storage import fold_reports, send_reports
 from celery_strategies.cluster.pauses import copy_pauses
 from celery_strategies.cluster.placement import place_worker
 from celery_strategies.cluster.stores import PartitionStore, get_confining_options
@@ -32,6 +30,7 @@ from celery_strategies.web import create_app
 from tests.broker.fleet import FAIR
 from tests.cluster.project import add_tasks
 from tests.support.client import get_states
+from tests.support.usage import report_usage
 from tests.support.waiting import wait_until
 
 
@@ -141,8 +140,7 @@ def test_usage_is_added_up_but_each_partition_exports_its_own_counters(app, map_
     for name, seconds in {"a": 1, "b": 2}.items():
         register(store(name), name)
         report = UsageByTenant(tenants={"acme": Usage(seconds, 1), name: Usage(starts=1)})
-        send_reports(store(name), name, 1, {"jobs": encode_report(report)})
-        assert name == "a" or list(fold_reports(store(name), "jobs"))
+        report_usage(store(name), name, 1, "jobs", report)
     with connect(app) as default:
         queue = collect_snapshot(app, default).queues["jobs"]
         history = UsageByTenant.add_up(Client(app).get_usage_history("jobs", 300))

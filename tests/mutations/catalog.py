@@ -62,7 +62,7 @@ MUTATIONS = {
         "fetched_at[a] < fetched_at[b]",
     ),
     "repeated-report-counts-twice": Mutation(
-        "broker/lua/fair_share/report_usage.lua", "tonumber(number) <= (", "tonumber(number) < ("
+        "stats/lua/write_usage.lua", "tonumber(number) <= (", "tonumber(number) < ("
     ),
     "failure-loses-its-tenant": Mutation(
         "broker/lua/core/_stats.lua",
@@ -70,7 +70,11 @@ MUTATIONS = {
         "  count_for_tenant(queue)",
     ),
     "report-leaves-its-counts": Mutation(
-        "broker/lua/core/_stats.lua", "  stats.delete(queue)\n", ""
+        "stats/lua/write_usage.lua", "left > 0 and left", "ARGV[i + 1]"
+    ),
+    "report-drops-newer-counts": Mutation("stats/lua/write_usage.lua", "left > 0 and left", "nil"),
+    "report-overwrites-another": Mutation(
+        "stats/lua/write_usage.lua", "or '') ~= version then", "or '') == 'x' then"
     ),
     "bystander-is-blamed": Mutation(
         "broker/lua/core/unregister.lua", "started_count == 1", "started_count >= 1"

@@ -1,26 +1,26 @@
-"""The ledger of usage: exact sums, bounded memory, and counters that never decrease."""
+"""The stored statistics: exact sums, bounded memory, and counters that never decrease."""
 
 from __future__ import annotations
 
 import itertools
+import json
 import math
+import zlib
 from random import Random
 
 import pytest
 
 from celery_strategies.broker.connection import ResponseError
-from celery_strategies.broker.constants import MAX_USAGE_NAMES, REPORTS_PER_FOLD
+from celery_strategies.broker.constants import MAX_USAGE_NAMES
+from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.broker.operations import queries
-from celery_strategies.broker.usage import storage
-from celery_strategies.broker.usage.encoding import encode_report
-from celery_strategies.broker.usage.ledger import (
-    MAX_COUNTED_TENANTS,
-    RESOLUTIONS,
-    Counters,
-    Timeline,
-)
-from celery_strategies.broker.usage.models import MAX_PERIOD, Stats, Usage, UsageByTenant
+from celery_strategies.stats.buckets import MAX_COUNTED_TENANTS, RESOLUTIONS, Bucket, Totals
+from celery_strategies.stats.models import MAX_PERIOD, Stats, Usage, UsageByTenant
+from celery_strategies.stats.store import get_usage, send_report
 from tests.broker.fleet import FAIR, Fleet
+from tests.support.usage import report_usage, run_to_end
+
+TOTALS = "strategies:{jobs}:usage"
 
 
 def build_report(seconds_by_tenant, end=0, length=0):
@@ -34,30 +34,46 @@ def draw_light_tenants(random, count=40):
     return {f"customer-{name}": 10 / count for name in random.sample(range(100_000), count)}
 
 
-class Ledger:
+class Stored:
     """Send reports for the queue ``jobs`` as a worker does, and read the result."""
 
     def __init__(self, fleet: Fleet) -> None:
-        self.store, self.numbers = fleet.store, itertools.count(1)
+        self.fleet, self.store, self.numbers = fleet, fleet.store, itertools.count(1)
 
-    def send(self, report, fold=True):
-        reports = {"jobs": encode_report(report)}
-        to_fold = storage.send_reports(self.store, "worker", next(self.numbers), reports)
-        if to_fold and fold:
-            self.fold()
-        return to_fold
-
-    def fold(self):
-        list(storage.fold_reports(self.store, "jobs"))
-        assert not self.store.connection.execute("LLEN", self.store.keys.usage("jobs")[1])
+    def send(self, report):
+        report = report.keep_heaviest(MAX_USAGE_NAMES)
+        report_usage(self.store, "worker", next(self.numbers), "jobs", report)
 
     def read(self, period=300):
-        return storage.get_usage(self.store, "jobs", queries.get_time(self.store), period)
+        return get_usage(self.store, "jobs", queries.get_time(self.store), period)
+
+    def get_counters(self):
+        return self.read()[0]
+
+    def get_period(self, period):
+        return UsageByTenant.add_up(self.read(period)[1])
+
+    def fail_job(self, tenant):
+        self.store.set_queue_options("jobs", FAIR)
+        self.fleet.publish(f"{tenant}*1")
+        slot = self.fleet.slot()
+        slot.fetch()
+        self.store.fail_job(slot.pop_tag(), "a reason")
+
+    def measure(self):
+        """Return the bytes of the keys that would be left if they expired by the test's clock."""
+        now = queries.get_time(self.store)
+        keys = [
+            f"{TOTALS}:{each.interval}:{start}"
+            for each in RESOLUTIONS
+            for start in each.list_starts(0, now)
+        ]
+        return sum(self.fleet.client.memory_usage(key, 0) or 0 for key in (TOTALS, *keys))
 
 
 @pytest.fixture
-def ledger(fleet: Fleet) -> Ledger:
-    return Ledger(fleet)
+def stored(fleet: Fleet) -> Stored:
+    return Stored(fleet)
 
 
 @pytest.mark.parametrize("median", [0.02, 3, 3600, 3 * 86_400])
@@ -82,44 +98,43 @@ def test_a_quantile_is_exact_for_equal_waits_and_never_off_by_a_third():
 
 
 def test_a_newly_heavy_tenant_gets_counters_within_seconds_after_weeks_of_other_traffic():
-    counters, steady = Counters(), {f"steady-{number}": 1 for number in range(60)}
+    counters, steady = Totals(), {f"steady-{number}": 1 for number in range(60)}
     times = [*range(0, 21 * 86_400, 3600), *range(21 * 86_400, 21 * 86_400 + 900)]
     for previous, now in itertools.pairwise(times):
         counters.add(build_report(dict.fromkeys(steady, now - previous), now))
     for second in range(1, 31):
         counters.add(build_report({**steady, "whale": 60}, times[-1] + second))
-    figures = counters.figures
-    assert len(figures.tenants) == MAX_COUNTED_TENANTS
-    assert figures.tenants["whale"].slot_seconds >= 10 * 60  # It has taken at most 20 s.
-    assert figures.total.slot_seconds == 60 * times[-1] + 30 * 120
+    assert len(counters.tenants) == MAX_COUNTED_TENANTS
+    assert counters.tenants["whale"].slot_seconds >= 10 * 60  # It has taken at most 20 s.
+    assert counters.total.slot_seconds == 60 * times[-1] + 30 * 120
 
 
 def test_similar_tenants_do_not_take_each_others_counters():
-    counters, random, ever_named = Counters(), Random(1), set()
+    counters, random, ever_named = Totals(), Random(1), set()
     for second in range(1000):
         counters.add(build_report(draw_light_tenants(random), second))
-        ever_named.update(counters.figures.tenants)
+        ever_named.update(counters.tenants)
     assert len(ever_named) == MAX_COUNTED_TENANTS
 
 
 def test_a_tenant_that_becomes_heavy_late_in_an_hour_is_named_in_that_hour():
-    timeline, steady = Timeline(RESOLUTIONS[-1]), {f"steady-{number}": 1 for number in range(50)}
-    timeline.add(build_report(dict.fromkeys(steady, 3000), 3000))
-    for second in range(3001, 3600):
-        timeline.add(build_report({**steady, "whale": 50}, second))
-    [hour] = timeline.get_intervals(0, 3599.999, 0)
+    bucket, steady = Bucket(), {f"steady-{number}": 1 for number in range(50)}
+    bucket.add(build_report(dict.fromkeys(steady, 3000)))
+    for _ in range(599):
+        bucket.add(build_report({**steady, "whale": 50}))
+    hour = bucket.get_usage(0, 3600)
     assert next(iter(hour.tenants)) == "whale"
     assert hour.total.slot_seconds == 50 * 3000 + 599 * 100
     assert 599 * 50 - hour.tenants["whale"].slot_seconds <= hour.total.slot_seconds / 51
 
 
-def test_no_counter_decreases_and_the_increases_add_up_while_tenants_come_and_go(ledger, clock):
-    random, before, ever_named = Random(1), ledger.read().counters, set()
+def test_no_counter_decreases_and_the_increases_add_up_while_tenants_come_and_go(stored, clock):
+    random, before, ever_named = Random(1), stored.get_counters(), set()
     for step in range(150):
         clock.advance(20)
         report = build_report({**draw_light_tenants(random, 60), f"whale-{step // 3}": 100 / 3})
-        ledger.send(report)
-        after = ledger.read().counters
+        stored.send(report)
+        after = stored.get_counters()
         pairs = [(before.tenants.get(name, Usage()), new) for name, new in after.tenants.items()]
         pairs.append((before.others, after.others))
         assert all(new.slot_seconds >= old.slot_seconds for old, new in pairs)
@@ -130,21 +145,21 @@ def test_no_counter_decreases_and_the_increases_add_up_while_tenants_come_and_go
     assert {f"whale-{number}" for number in range(50)} <= ever_named
 
 
-def test_the_wait_of_a_light_tenant_shows_among_the_others(ledger):
+def test_the_wait_of_a_light_tenant_shows_among_the_others(stored):
     report = build_report({f"heavy-{number}": 10 for number in range(MAX_USAGE_NAMES)})
     report.tenants["light"] = Usage()
     report.tenants["light"].add_start(3600)
-    ledger.send(report)
-    counters, intervals = ledger.read()
+    stored.send(report)
+    counters, intervals = stored.read()
     assert counters.others.mean_wait == intervals[-1].others.mean_wait == 3600
 
 
 @pytest.mark.slow
 def test_a_day_with_100_000_tenants_takes_bounded_memory_and_names_last_nights_whale(
-    ledger, fleet, clock
+    stored, fleet, clock
 ):
     random, sizes = Random(1), []
-    delays = [3600] * 24 + [600] * 12 + [12] * (4 * REPORTS_PER_FOLD - 5)
+    delays = [3600] * 24 + [600] * 12 + [12] * 59
     for step, delay in enumerate(delays):
         clock.advance(delay)
         tenants = {name: Usage(random.random()) for name in draw_light_tenants(random, 60)}
@@ -154,124 +169,146 @@ def test_a_day_with_100_000_tenants_takes_bounded_memory_and_names_last_nights_w
         whale = {"whale": Usage(3600)} if step == 12 else {}
         waits = [usage.waits for usage in tenants.values()]
         tasks = {f"proj.task{n}": Stats(20, runtimes=waits[n]) for n in range(10)}
-        ledger.send(UsageByTenant(tenants={**tenants, **whale}, tasks=tasks))
-        sizes.append(
-            sum(fleet.client.memory_usage(key, 0) or 0 for key in fleet.store.keys.usage("jobs"))
-        )
-    assert max(sizes) < 100_000, max(sizes)
-    day = UsageByTenant.add_up(ledger.read(MAX_PERIOD).intervals)
+        stored.send(UsageByTenant(tenants={**tenants, **whale}, tasks=tasks))
+        sizes.append(stored.measure())
+    assert max(sizes) < 200_000, max(sizes)
+    day = stored.get_period(MAX_PERIOD)
     assert next(iter(day.tenants.items())) == ("whale", Usage(3600))
-    assert "whale" not in UsageByTenant.add_up(ledger.read(7200).intervals).tenants
+    assert "whale" not in stored.get_period(7200).tenants
 
 
-def test_a_late_report_is_spread_over_the_time_that_it_covers(ledger, clock):
-    clock.advance(90 - clock.time() % 60)
-    ledger.send(build_report({"acme": 2 * 180}, length=180))
-    intervals = ledger.read().intervals
-    assert [each.get_mean_slots(each.total) for each in intervals] == pytest.approx([2] * 4)
-    assert [each.total.starts for each in intervals] == [0, 0, 0, 1]
+def test_a_late_report_is_spread_over_the_time_that_it_covers(stored, clock):
+    clock.advance(65 - clock.time() % 60)
+    stored.send(build_report({"acme": 2 * 180}, length=180))
+    _, intervals = stored.read()
+    assert [each.get_mean_slots(each.total) for each in intervals] == pytest.approx([2] * 13)
+    assert [each.total.starts for each in intervals] == [0] * 12 + [1]
 
 
-@pytest.mark.parametrize("steps", range(1, 6))
-def test_of_two_workers_that_fold_at_once_only_one_succeeds(ledger, fleet, steps):
-    ledger.send(build_report({"acme": 1}))
-    slow = storage.fold_reports(fleet.store, "jobs")
+@pytest.mark.parametrize("steps", range(1, 4))
+def test_of_two_workers_that_report_at_once_the_second_must_try_again(stored, fleet, steps):
+    slow = send_report(fleet.store, "slow", 1, "jobs", build_report({"acme": 1}))
     for _ in range(steps):
         next(slow)
-    ledger.fold()
-    ledger.fold()  # Nothing is left.
-    ledger.send(build_report({"acme": 2}))
-    list(slow)
-    assert ledger.read().counters.total == Usage(3, 2)
+    stored.send(build_report({"acme": 2}))
+    assert not run_to_end(slow)
+    report_usage(fleet.store, "slow", 1, "jobs", build_report({"acme": 1}))
+    assert stored.get_counters().total == stored.get_period(300).total == Usage(3, 2)
 
 
-def test_a_fold_between_two_commands_of_a_reader_changes_nothing(ledger, fleet, monkeypatch):
-    ledger.send(build_report({"acme": 1}))
+def test_a_report_between_two_commands_of_a_reader_changes_nothing(stored, fleet, monkeypatch):
+    stored.fail_job("acme")
     connection, pipeline = fleet.store.connection, fleet.store.connection.pipeline
 
-    def fold_after_the_first(first, *rest):
+    def report_after_the_first(first, *rest):
         monkeypatch.setattr(connection, "pipeline", pipeline)
         replies = pipeline(first)
-        ledger.fold()
+        stored.send(build_report({}))
         return replies + pipeline(*rest)
 
-    monkeypatch.setattr(connection, "pipeline", fold_after_the_first)
-    assert storage.get_usage(fleet.store, "jobs", 0, 300).counters.total == Usage(1, 1)
+    monkeypatch.setattr(connection, "pipeline", report_after_the_first)
+    assert get_usage(fleet.store, "jobs", 0, 300)[0].total == Usage(failures=1)
 
 
-def test_the_list_of_reports_is_bounded_even_if_no_worker_folds_it(ledger, fleet):
-    requests = [bool(ledger.send(build_report({"acme": 1}), fold=False)) for _ in range(330)]
-    assert requests == ([False] * 15 + [True]) * 20 + [True] * 10
-    assert ledger.read().counters.total.starts == 320
-    assert "Dropping usage figures of queue jobs" in fleet.heartbeat("worker").problems[0]
+def test_a_failure_during_a_report_counts_once_and_makes_no_counter_decrease(stored, fleet):
+    stored.send(build_report({f"light-{number}": 1 for number in range(MAX_COUNTED_TENANTS)}))
+    stored.fail_job("whale")
+    slow = send_report(fleet.store, "slow", 1, "jobs", build_report({"whale": 100}))
+    next(slow)
+    stored.fail_job("whale")
+    before = stored.get_counters()
+    assert run_to_end(slow)
+    after = stored.get_counters()
+    assert (
+        before.total.failures == after.total.failures == stored.get_period(300).total.failures == 2
+    )
+    assert before.others.failures <= after.others.failures == after.tenants["whale"].failures == 1
 
 
-def test_failures_of_many_tenants_are_summed_beyond_fifty_names(ledger, fleet):
-    fleet.store.set_queue_options("jobs", FAIR)
+def test_every_key_expires_and_a_bucket_does_so_when_no_period_needs_it(stored, fleet, clock):
+    clock.advance(3600 - clock.time() % 3600)
+    stored.send(build_report({"acme": 1}))
+    ttls = sorted(map(fleet.client.ttl, fleet.client.keys("strategies:*usage*")))
+    assert ttls == pytest.approx([615, 3600, 7800, 90_000, 604_800, 604_800], abs=10)
+
+
+def test_failures_of_many_tenants_are_summed_beyond_fifty_names(stored, fleet):
     for tenant in ["".join(each) for each in itertools.product("abcdefgh", repeat=2)] + ["aa"]:
-        fleet.publish(f"{tenant}*1")
-        slot = fleet.slot()
-        slot.fetch()
-        fleet.store.fail_job(slot.pop_tag(), "a reason")
+        stored.fail_job(tenant)
     assert fleet.client.hlen("strategies:{jobs}:usage_failures") == MAX_USAGE_NAMES + 1
-    before = ledger.read().counters
+    before = stored.get_counters()
     assert (before.total.failures, before.tenants["aa"].failures) == (65, 2)
-    ledger.send(build_report({}))
-    assert ledger.read().counters == before
+    stored.send(build_report({}))
+    after = stored.get_counters()
+    assert (after.total, after.tenants, after.others.failures) == (before.total, before.tenants, 44)
 
 
-@pytest.mark.parametrize("name", ["usage", "usage_reports", "usage_failures", "stats"])
-def test_a_foreign_value_is_named_to_readers(ledger, fleet, name):
+def test_a_counter_of_a_newer_version_is_kept_and_a_missing_one_is_zero(stored, fleet, clock):
+    newer = Stats.load({"succeeded": 1, "not_yet_known": 2, "sizes": [1.5, 3, 1]})
+    stored.send(UsageByTenant(tasks={"work": newer}))
+    fleet.publish("a*1")
+    slot = fleet.slot()
+    slot.fetch()
+    fleet.store.ack(slot.pop_tag(), stats_entry=encode_stats_entry("not_yet_known", "work"))
+    clock.advance(3600)
+    stored.send(UsageByTenant(tasks={"work": Stats(succeeded=1)}))
+    assert stored.get_counters().tasks["work"] == Stats(succeeded=2)
+    assert vars(stored.get_period(MAX_PERIOD).tasks["work"])["not_yet_known"] == 3
+    encoded = fleet.store.connection.execute("HGET", TOTALS, "totals")
+    row = json.loads(zlib.decompress(encoded))["tasks"]["work"]
+    assert row == {"succeeded": 2, "not_yet_known": 3, "sizes": [1.5, 3, 1], "runtimes": [0, 0]}
+
+
+@pytest.mark.parametrize("name", ["usage", "usage_failures", "stats"])
+def test_a_foreign_value_is_named_to_readers_and_moved_aside_by_a_report(stored, fleet, name):
     fleet.client.set(f"strategies:{{jobs}}:{name}", "foreign")
     with pytest.raises(ResponseError, match=f"{name} has the wrong type"):
-        ledger.read()
-    fleet.client.delete("strategies:{jobs}:usage")  # The scripts move the others aside.
-    for _ in range(2 * REPORTS_PER_FOLD):
-        ledger.send(build_report({"acme": 1}))
-    assert ledger.read().counters.total.starts == 2 * REPORTS_PER_FOLD
+        stored.read()
+    stored.send(build_report({"acme": 1}))
+    assert stored.get_counters().total.starts == 1
 
 
-def test_damaged_figures_are_logged_and_dropped(ledger, fleet, caplog):
-    fleet.client.hset("strategies:{jobs}:usage", mapping={"counters": "x", "60": "x"})
-    fleet.client.rpush("strategies:{jobs}:usage_reports", "x", "1\n\nx", "1\n[1]\n")
-    ledger.send(build_report({"acme": 1}))
-    ledger.fold()
-    assert caplog.text.count("Ignoring invalid usage figures in the key strategies:{jobs}") == 5
+@pytest.mark.parametrize("damage", [b"x", zlib.compress(b"[1]"), zlib.compress(b'{"others": 1}')])
+def test_damaged_figures_are_logged_and_dropped(stored, fleet, clock, caplog, damage):
+    stored.send(build_report({"acme": 1}))
+    fleet.client.hset(TOTALS, "totals", damage)
+    fleet.client.mset(dict.fromkeys(fleet.client.keys(f"{TOTALS}:*"), damage))
+    fleet.client.hset("strategies:{jobs}:stats", "x", "x")
+    stored.send(build_report({"acme": 1}))
+    assert caplog.text.count("Ignoring invalid statistics of queue jobs") == 5
     caplog.clear()
-    assert (ledger.read().counters.total, caplog.text) == (Usage(1, 1), "")
+    assert (stored.get_counters().total, caplog.text) == (Usage(1, 1), "")
 
 
-def test_a_refused_read_is_an_error_and_not_an_empty_ledger(fleet, monkeypatch):
+def test_a_refused_read_is_an_error_and_not_an_empty_history(fleet, monkeypatch):
     refusals = [ResponseError("NOPERM")] * 5
     monkeypatch.setattr(fleet.store.connection, "pipeline", lambda *_: refusals)
     with pytest.raises(ResponseError, match="NOPERM"):
-        list(storage.fold_reports(fleet.store, "jobs"))
+        get_usage(fleet.store, "jobs", 0, 300)
 
 
-def test_a_full_redis_still_records_and_shows_who_has_filled_it(ledger, fleet):
+def test_a_full_redis_still_records_and_shows_who_has_filled_it(stored, fleet):
     fleet.client.config_set("maxmemory", 1)
     try:
-        for _ in range(REPORTS_PER_FOLD + 1):
-            ledger.send(build_report({"acme": 1}))
-        assert ledger.read().counters.tenants["acme"].starts == REPORTS_PER_FOLD + 1
+        for _ in range(2):
+            stored.send(build_report({"acme": 1}))
+        assert stored.get_counters().tenants["acme"].starts == 2
     finally:
         fleet.client.config_set("maxmemory", 0)
 
 
-def test_the_ledgers_of_many_queues_on_a_small_server_keep_totals_and_fewer_names(
-    ledger, fleet, clock, monkeypatch
+def test_many_queues_on_a_small_server_keep_totals_and_fewer_names(
+    stored, fleet, clock, monkeypatch
 ):
     monkeypatch.setattr(fleet.store, "get_maxmemory", lambda: 25_000_000)
-    fleet.client.zadd(fleet.store.keys.usage_queues, {f"q{n}": 2**50 for n in range(199)})
+    fleet.client.zadd("strategies:usage_queues", {f"q{n}": 2**50 for n in range(199)})
     random = Random(1)
     for _ in range(24):
         clock.advance(3500)
         seconds = {name: random.random() for name in draw_light_tenants(random, 20)}
-        ledger.send(build_report({**seconds, "whale": 100}))
-        ledger.fold()
-    key = fleet.store.keys.usage("jobs")[0]
-    assert sum(fleet.client.hstrlen(key, field) for field in fleet.client.hkeys(key)) < 5100
-    intervals = ledger.read(MAX_PERIOD).intervals
+        stored.send(build_report({**seconds, "whale": 100}))
+    assert stored.measure() < 12_000
+    _, intervals = stored.read(MAX_PERIOD)
     assert sum(len(each.tenants) for each in intervals) < 24 * 15
     day = UsageByTenant.add_up(intervals)
     assert (day.total.starts, day.tenants["whale"].starts) == (24 * 21, 24)
@@ -280,9 +317,10 @@ def test_the_ledgers_of_many_queues_on_a_small_server_keep_totals_and_fewer_name
 @pytest.mark.parametrize(
     ("resolution", "names"), list(zip(RESOLUTIONS, (100, 21, 21), strict=True))
 )
-def test_older_intervals_keep_the_busiest_tasks_and_the_total(resolution, names):
-    timeline, now = Timeline(resolution), resolution.interval
-    timeline.add(UsageByTenant(tasks={f"task{n}": Stats(succeeded=n) for n in range(1, 101)}))
-    ended, _ = Timeline.decode(resolution, timeline.encode(now)).get_intervals(0, now, 0)
+def test_older_intervals_keep_the_busiest_tasks_and_the_total(stored, clock, resolution, names):
+    stored.send(UsageByTenant(tasks={f"task{n}": Stats(succeeded=n) for n in range(1, 101)}))
+    clock.advance(resolution.interval)
+    stored.send(build_report({}))
+    _, (ended, _) = stored.read(resolution.retention)
     assert (len(ended.tasks), ended.tasks["task100"].succeeded) == (names, 100)
     assert Stats.add_up(ended.tasks.values()).succeeded == 5050

@@ -13,10 +13,11 @@ from celery_strategies.admin import Client
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.constants import REPORTS_PER_FOLD
-from celery_strategies.broker.usage import storage
 from celery_strategies.ipc import runs
-from celery_strategies.sidecar import reporter
+from celery_strategies.stats import reporter
+from celery_strategies.stats.buckets import Bucket
+from celery_strategies.stats.models import Usage, UsageByTenant
+from tests.support.usage import report_usage
 from tests.support.waiting import wait_until
 
 
@@ -211,14 +212,14 @@ def test_a_stopping_worker_reports_its_last_jobs(worker, send, read):
 def test_a_report_counts_once_if_the_connection_fails(worker, send, read, monkeypatch, arrives):
     def fail(*arguments):
         if arrives:
-            storage.send_reports(*arguments)
+            report_usage(*arguments)
         raise ConnectionLost
 
     usage_reporter, store = reporter.UsageReporter(worker.context), worker.context.store
     send("a", tenant="acme")
     worker.step()
     with monkeypatch.context() as patch:
-        patch.setattr(reporter, "send_reports", fail)
+        patch.setattr(reporter, "send_report", fail)
         with pytest.raises(ConnectionLost):
             usage_reporter.finish(store)
     send("b", tenant="acme")
@@ -273,14 +274,14 @@ def test_a_record_that_was_cut_short_spoils_no_later_report(worker, send, read):
 def test_a_large_fleet_reports_less_often(worker, monkeypatch):
     monkeypatch.setattr(reporter.time, "monotonic", lambda: 0)
     usage_reporter = reporter.UsageReporter(worker.context)
-    for competitors, interval in {0: 1, 99: 1, 999: 10}.items():
+    for competitors, interval in {0: 1, 19: 1, 199: 10}.items():
         usage_reporter.on_heartbeat(Mock(competitors=competitors))
         usage_reporter.finish(worker.context.store)
         assert usage_reporter.next_run == interval
 
 
-def test_many_queues_are_reported_in_several_calls(app, make_worker, send, monkeypatch):
-    monkeypatch.setattr(reporter, "BATCH_SIZE", 2)
+def test_many_queues_are_all_reported(app, make_worker, send, monkeypatch):
+    monkeypatch.setattr(reporter, "MAX_REPORTS", 2)
     worker = make_worker("a,b,c")
     for queue in "abc":
         send("x", queue)
@@ -290,8 +291,8 @@ def test_many_queues_are_reported_in_several_calls(app, make_worker, send, monke
     assert [queues[name].usage.total.starts for name in "abc"] == [1, 1, 1]
 
 
-def test_a_worker_with_many_busy_queues_makes_one_call_a_second(make_worker, send, monkeypatch):
-    monkeypatch.setattr(reporter, "BATCH_SIZE", 2)
+def test_a_worker_with_many_busy_queues_reports_less_often(make_worker, send, monkeypatch):
+    monkeypatch.setattr(reporter, "MAX_REPORTS", 2)
     monkeypatch.setattr(reporter, "IDLE_REPORT_INTERVAL", 0)
     worker = make_worker("a,b,c,d,e,f,g,h,i")
     usage_reporter = reporter.UsageReporter(worker.context)
@@ -304,20 +305,36 @@ def test_a_worker_with_many_busy_queues_makes_one_call_a_second(make_worker, sen
         assert usage_reporter.next_run == usage_reporter._next_idle_report + interval
 
 
-def test_the_sidecar_adds_up_one_report_in_each_turn(worker, send, read, monkeypatch):
-    for _ in range(REPORTS_PER_FOLD):
-        worker.run_sidecar()
-        send("a", tenant="acme")
-        worker.step()
-    sidecar, added = worker.create_sidecar(), []
-    with monkeypatch.context() as patch:
-        patch.setattr(storage, "decode_report", decode := Mock(wraps=storage.decode_report))
-        while not added or sidecar.has_unfinished_work:
-            decode.reset_mock()
-            sidecar.run_duties()
-            added.append(decode.call_count)
-    assert (max(added), sum(added)) == (1, REPORTS_PER_FOLD)
-    assert read().usage.total.starts == REPORTS_PER_FOLD
+def test_the_sidecar_writes_one_bucket_in_each_turn(worker, send, read, monkeypatch):
+    send("a", tenant="acme")
+    worker.step()
+    sidecar, written, encode = worker.create_sidecar(), [], Bucket.encode
+
+    def count(bucket):
+        written[-1] += 1
+        return encode(bucket)
+
+    monkeypatch.setattr(Bucket, "encode", count)
+    while not written or sidecar.has_unfinished_work:
+        written.append(0)
+        sidecar.run_duties()
+    assert (max(written), sum(written)) == (1, 4)
+    assert read().usage.total.starts == 1
+
+
+def test_a_report_that_keeps_colliding_waits_for_the_next_turn_and_counts_once(worker, send, read):
+    usage_reporter, store, rivals = reporter.UsageReporter(worker.context), worker.context.store, 0
+    send("a", tenant="acme")
+    worker.step()
+    for _ in usage_reporter.run(store):
+        rivals += 1
+        report_usage(store, "rival", rivals, "jobs", UsageByTenant(tenants={"zed": Usage(0, 1)}))
+    assert list(read().usage.tenants) == ["zed"]
+    send("b", tenant="acme")
+    worker.step()
+    usage_reporter.finish(store)
+    starts = {name: each.starts for name, each in read().usage.tenants.items()}
+    assert starts == {"acme": 2, "zed": rivals}
 
 
 def test_an_idle_worker_dates_the_failures_of_jobs_that_never_start(
@@ -341,8 +358,8 @@ def test_the_history_has_every_interval_since_the_first_job(app, worker, send, c
     history = Client(app).get_usage_history("jobs", 300)
     with pytest.raises(ValueError, match="at most 24 h"):
         Client(app).get_usage_history("jobs", 86_401)
-    assert [round(each.seconds) for each in history] == [30, 60, 15]
-    assert [round(each.total.slot_seconds) for each in history] == [30, 15, 0]
+    assert [round(each.seconds) for each in history] == [15] * 7 + [0]
+    assert [round(each.total.slot_seconds) for each in history] == [15] * 3 + [0] * 5
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "eventlet", "asyncio"])

@@ -42,8 +42,7 @@ def get_jobs(redis):
     return [
         key
         for key in redis.client.scan_iter()
-        if (redis.client.type(key) == "list" and key != "log" and "usage" not in key)
-        or "scheduled" in key
+        if (redis.client.type(key) == "list" and key != "log") or "scheduled" in key
     ]
 
 

@@ -14,12 +14,11 @@ from selenium.webdriver import Chrome
 from celery_strategies.admin.checks import doctor
 from celery_strategies.broker.models import QueueOptions, QueueSpec, RaisedError, WorkerInfo
 from celery_strategies.broker.store import Store
-from celery_strategies.broker.usage.encoding import encode_report
-from celery_strategies.broker.usage.models import Usage, UsageByTenant
-from celery_strategies.broker.usage.storage import send_reports
+from celery_strategies.stats.models import Usage, UsageByTenant
 from celery_strategies.web import cache, create_app
 from celery_strategies.web.views import jobs
 from tests.admin import conftest as admin_fixtures
+from tests.support.usage import report_usage
 from tests.web.browser import DashboardPage, DashboardServer, start_browser
 from tests.web.client import DashboardClient
 
@@ -130,7 +129,6 @@ def report_slots(store: Store) -> Callable[..., None]:
 
     def report(seconds: int, slots: dict[str | None, float], queue: str = "jobs") -> None:
         tenants = {name: Usage(seconds * count) for name, count in slots.items()}
-        encoded = encode_report(UsageByTenant(0, seconds, tenants))
-        send_reports(store, "web1", next(numbers), {queue: encoded})
+        report_usage(store, "web1", next(numbers), queue, UsageByTenant(0, seconds, tenants))
 
     return report

@@ -67,7 +67,7 @@ def test_pages_say_that_the_result_backend_could_not_be_read(app, client, redis)
 def test_the_page_of_a_task_counts_its_yields(client, make_worker, redis, store):
     make_worker().drain()
     redis.client.hset(
-        store.keys.usage("jobs")[-1],
+        store.keys.stats("jobs")[0],
         mapping={"yielded::work": 3, COUNTED_AT_FIELD: 1000 * redis.client.time()[0] - 1000},
     )
     assert "Yields 3 in 10 min" in client.read("task?name=work")

@@ -10,7 +10,7 @@ from datetime import datetime, timezone
 import pytest
 
 from celery_strategies.broker.models import QueueSpec
-from celery_strategies.broker.usage.models import shorten_name
+from celery_strategies.stats.models import shorten_name
 
 
 def read_chart(client, path: str = "") -> dict[str, list[float | None]]:

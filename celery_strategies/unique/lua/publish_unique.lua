@@ -117,7 +117,7 @@ if is_taken and request.kind == 'call' then
   if request.mode == 'debounce' then
     merge_call()
   end
-  stats.record(queue, '0 merged::' .. request.task:sub(1, constants.MAX_TASK_NAME_BYTES))
+  stats.count(queue, 'merged', request.task)
   return { id, is_reserved and awaits_result and token or '' }
 end
 

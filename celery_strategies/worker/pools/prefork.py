@@ -34,7 +34,7 @@ from celery_strategies.broker.models import (
     decode_envelope,
     with_sequence_header,
 )
-from celery_strategies.broker.usage.encoding import encode_stats_entry
+from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.errors import truncate_line
 from celery_strategies.execution.failures import (
     capture_exception,

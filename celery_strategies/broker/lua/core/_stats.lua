@@ -1,8 +1,8 @@
--- Count how the jobs of each queue end, until the next report takes the counts to the ledger (see usage/storage.py).
--- Only scripts see all outcomes, since a job also fails when its worker dies.
+-- Count how the jobs of each queue end, until the next report takes the counts (see stats/store.py). Only scripts see
+-- all outcomes, since a job also fails when its worker dies.
 --
--- One hash has a field `<kind>:<run time bucket>:<task>` for each count, and `runtime::<task>` for the total run time
--- in microseconds. Another has the failures by tenant.
+-- One hash has a field `<counter>:<run time bucket>:<task>` for each count, and `runtime::<task>` for the total run
+-- time in microseconds. Another has the failures by tenant.
 local call = require('commands').call
 local clock = require('clock')
 local keys = require('keys')
@@ -20,34 +20,36 @@ local function count_for_tenant(queue, subqueue)
   call('PEXPIRE', key, call('PTTL', keys.stats(queue))) -- The time of the counts is in that hash.
 end
 
+-- Note when a queue's counts began, unless that is known.
+function stats.set_time(queue)
+  if call('HSETNX', keys.stats(queue), constants.COUNTED_AT_FIELD, clock.now_ms) == 1 then
+    call('PEXPIRE', keys.stats(queue), stats.TTL_MS)
+  end
+end
+
 -- Count a stats entry, and a failure also for the tenant of `subqueue`. An empty string is ignored.
 function stats.record(queue, stats_entry, subqueue)
-  local runtime_us, field, task = stats_entry:match('^(%d+) (%a+:%d*:(.*))$')
+  local runtime_us, field, task = stats_entry:match('^(%d+) ([%w_]+:%d*:(.*))$')
   if field then
     local key = keys.stats(queue)
-    if call('HINCRBY', key, field, '1') == 1 and call('HSETNX', key, constants.COUNTED_AT_FIELD, clock.now_ms) == 1 then
-      call('PEXPIRE', key, stats.TTL_MS)
+    if call('HINCRBY', key, field, '1') == 1 then
+      stats.set_time(queue)
     end
     call('HINCRBY', key, 'runtime::' .. task, runtime_us)
-    if field:find('^failed') then
+    if field:find('^failed:') then
       count_for_tenant(queue, subqueue)
     end
   end
 end
 
+-- Add 1 to a counter of a task. `Stats` in stats/models.py lists the counters.
+function stats.count(queue, counter, task)
+  stats.record(queue, '0 ' .. counter .. '::' .. task:sub(1, constants.MAX_TASK_NAME_BYTES))
+end
+
 -- Delete a queue's counts.
 function stats.delete(queue)
   call('DEL', keys.stats(queue), keys.usage_failures(queue))
-end
-
--- Delete a queue's counts, and return both hashes as JSON, or an empty string if there are none.
-function stats.take(queue)
-  local outcomes, failures = call('HGETALL', keys.stats(queue)), call('HGETALL', keys.usage_failures(queue))
-  if #outcomes == 0 then
-    return ''
-  end
-  stats.delete(queue)
-  return cjson.encode({ outcomes, failures })
 end
 
 return stats

@@ -4,32 +4,24 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
-from typing import Literal, TypeAlias, get_args
+from typing import Any, TypeVar
+
+from typing_extensions import Self
 
 from celery_strategies.broker.constants import MAX_TENANT_NAME_BYTES
+from celery_strategies.broker.models.stats import BOUNDS
 
-#: The upper bounds of the buckets of a histogram, in seconds: ten for each power of ten, from 1 ms to 92 days. Each is
-#: at most a third above the one before.
-BOUNDS = (
-    *(
-        float(f"{digits}e{exponent}")
-        for exponent in range(-3, 7)
-        for digits in (1, 1.2, 1.5, 2, 2.5, 3, 4, 5, 6, 8)
-    ),
-    math.inf,
-)
+F = TypeVar("F", bound="Figures")
+K = TypeVar("K")
+
 #: The period of a snapshot's usage unless the caller chooses another, and the longest period, in seconds.
 DEFAULT_PERIOD, MAX_PERIOD = 300, 86_400
 #: The name under which past intervals sum the tasks that they do not keep.
 OTHER_TASKS = "(others)"
-
-OutcomeKind: TypeAlias = Literal["succeeded", "expected", "failed", "retried", "backoff"]
-#: The attributes of ``Stats`` that count something.
-COUNTERS: tuple[str, ...] = (*get_args(OutcomeKind), "merged", "yielded")
 
 
 def shorten_name(tenant: str | None) -> str | None:
@@ -53,8 +45,18 @@ class Histogram:
 
     def add(self, other: Histogram) -> None:
         """Add another histogram to this one."""
-        self.total += other.total
+        self.total = round(self.total + other.total, 6)
         self.buckets.update(other.buckets)
+
+    def dump(self) -> list[float]:
+        """Return the stored form: the sum, the first index, and the counts from there on."""
+        first, last = min(self.buckets, default=0), max(self.buckets, default=-1)
+        return [self.total, first, *(self.buckets.get(i, 0) for i in range(first, last + 1))]
+
+    @classmethod
+    def load(cls, total: float, first: int, *counts: int) -> Histogram:
+        """Reverse :meth:`dump`."""
+        return cls(total, Counter({i: count for i, count in enumerate(counts, first) if count}))
 
     @property
     def mean(self) -> float | None:
@@ -78,8 +80,45 @@ class Histogram:
         return None
 
 
+class Figures:
+    """Counters and histograms, which are added and stored by name.
+
+    A name that only a newer version knows is carried along, and one that is missing counts as 0.
+    """
+
+    @classmethod
+    def add_up(cls, parts: Iterable[Self]) -> Self:
+        """Return the total of several tenants, tasks, periods or queues."""
+        total = cls()
+        for part in parts:
+            total.add(part)
+        return total
+
+    def add(self, other: Self) -> None:
+        """Add other figures to these."""
+        own = vars(self)
+        for name, value in vars(other).items():
+            if isinstance(value, Histogram):
+                (own.get(name) or own.setdefault(name, Histogram())).add(value)
+            elif value:
+                # With whole microseconds, the order of additions cannot make a sum decrease.
+                own[name] = round(own.get(name, 0) + value, 6)
+
+    def dump(self) -> dict[str, Any]:
+        """Return the stored form, without the counters that are 0."""
+        return {name: value for name, value in vars(self).items() if value}
+
+    @classmethod
+    def load(cls, stored: Any) -> Self:
+        """Reverse :meth:`dump`."""
+        figures = cls()
+        for name, value in stored.items():
+            vars(figures)[name] = Histogram.load(*value) if isinstance(value, list) else value
+        return figures
+
+
 @dataclass
-class Stats:
+class Stats(Figures):
     """How some attempts have ended. A job that is retried twice and then succeeds makes three attempts.
 
     Attributes:
@@ -101,16 +140,6 @@ class Stats:
     merged: int = 0
     yielded: int = 0
     runtimes: Histogram = field(default_factory=Histogram)
-
-    @classmethod
-    def add_up(cls, parts: Iterable[Stats]) -> Stats:
-        """Return the total of several counts."""
-        total = cls()
-        for part in parts:
-            for name in COUNTERS:
-                setattr(total, name, getattr(total, name) + getattr(part, name))
-            total.runtimes.add(part.runtimes)
-        return total
 
     @property
     def attempts(self) -> int:
@@ -138,8 +167,12 @@ class Stats:
         return self.runtimes.get_quantile(0.95)
 
 
+#: The attributes of ``Stats`` that count something.
+COUNTERS = tuple(each.name for each in fields(Stats) if each.type == "int")
+
+
 @dataclass
-class Usage:
+class Usage(Figures):
     """What some jobs have used of the workers, and how long they have waited.
 
     Attributes:
@@ -155,25 +188,6 @@ class Usage:
     starts: int = 0
     failures: int = 0
     waits: Histogram = field(default_factory=Histogram)
-
-    @classmethod
-    def add_up(cls, parts: Iterable[Usage]) -> Usage:
-        """Return the total of several tenants, periods or queues."""
-        total = cls()
-        for part in parts:
-            total.add(part)
-        return total
-
-    def copy(self) -> Usage:
-        """Return an equal usage, to which others can be added without changing this one."""
-        return Usage.add_up([self])
-
-    def add(self, other: Usage) -> None:
-        """Add another usage to this one."""
-        self.slot_seconds += other.slot_seconds
-        self.starts += other.starts
-        self.failures += other.failures
-        self.waits.add(other.waits)
 
     def add_start(self, wait: float | None) -> None:
         """Count a start after *wait* seconds. None means that the waiting time is unknown."""
@@ -227,9 +241,9 @@ class UsageByTenant:
         return cls(
             min((part.start for part in periods), default=0),
             max((part.end for part in periods), default=0),
-            add_up_by_name(part.tenants for part in parts),
+            sort_by_weight(add_up_by_name(part.tenants for part in parts)),
             Usage.add_up(part.others for part in parts),
-            add_up_tasks(part.tasks for part in parts),
+            add_up_by_name(part.tasks for part in parts),
         )
 
     @cached_property
@@ -252,7 +266,7 @@ class UsageByTenant:
 
     def keep_heaviest(self, count: int) -> UsageByTenant:
         """Return the same usage with at most *count* tenants by name."""
-        ranked = list(add_up_by_name([self.tenants]).items())
+        ranked = list(sort_by_weight(self.tenants).items())
         others = Usage.add_up([self.others, *(usage for _, usage in ranked[count:])])
         return replace(self, tenants=dict(ranked[:count]), others=others)
 
@@ -281,25 +295,23 @@ class UsageCounters:
         parts = list(parts)
         return cls(
             Usage.add_up(part.total for part in parts),
-            add_up_by_name(part.tenants for part in parts),
+            sort_by_weight(add_up_by_name(part.tenants for part in parts)),
             Usage.add_up(part.others for part in parts),
-            add_up_tasks(part.tasks for part in parts),
+            add_up_by_name(part.tasks for part in parts),
         )
 
 
-def add_up_by_name(parts: Iterable[Mapping[str | None, Usage]]) -> dict[str | None, Usage]:
-    """Return the total of each tenant, heaviest first."""
-    totals = defaultdict[str | None, Usage](Usage)
+def add_up_by_name(parts: Iterable[Mapping[K, F]]) -> dict[K, F]:
+    """Return the total of each tenant or task."""
+    totals: dict[K, F] = {}
     for part in parts:
-        for name, usage in part.items():
-            totals[name].add(usage)
-    return dict(sorted(totals.items(), key=lambda item: (-item[1].slot_seconds, item[0] or "")))
-
-
-def add_up_tasks(parts: Iterable[Mapping[str, Stats]]) -> dict[str, Stats]:
-    """Return the total of each task. It may be one of the parts, so it must not be changed."""
-    totals: dict[str, Stats] = {}
-    for part in parts:
-        for name, stats in part.items():
-            totals[name] = Stats.add_up([totals[name], stats]) if name in totals else stats
+        for name, figures in part.items():
+            if name not in totals:
+                totals[name] = type(figures)()
+            totals[name].add(figures)
     return totals
+
+
+def sort_by_weight(tenants: Mapping[str | None, Usage]) -> dict[str | None, Usage]:
+    """Return the same tenants, heaviest first."""
+    return dict(sorted(tenants.items(), key=lambda item: (-item[1].slot_seconds, item[0] or "")))

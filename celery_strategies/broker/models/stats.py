@@ -1,0 +1,25 @@
+"""The *stats entry*, which tells the script that ends an attempt what to count. See ``lua/core/_stats.lua``."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from typing import Literal, TypeAlias
+
+from celery_strategies.broker.constants import MAX_TASK_NAME_BYTES
+
+#: The upper bounds of the buckets of a histogram, in seconds: ten for each power of ten, from 1 ms to 92 days. Each is
+#: at most a third above the one before. Redis stores their indexes, so they must not change.
+_DIGITS = (1, 1.2, 1.5, 2, 2.5, 3, 4, 5, 6, 8)
+BOUNDS = (*(float(f"{each}e{power}") for power in range(-3, 7) for each in _DIGITS), math.inf)
+
+OutcomeKind: TypeAlias = Literal["succeeded", "expected", "failed", "retried", "backoff"]
+
+
+def encode_stats_entry(counter: str, task: str, runtime: float | None = None) -> bytes:
+    """Return the entry that adds 1 to a counter of a task, and the seconds of an attempt to its run times."""
+    name = task.encode(errors="replace")[:MAX_TASK_NAME_BYTES]
+    if runtime is None:
+        return b"0 %b::%b" % (counter.encode(), name)
+    microseconds = int(runtime * 1e6) if runtime > 0 else 0
+    return b"%d %b:%d:%b" % (microseconds, counter.encode(), bisect_left(BOUNDS, runtime), name)

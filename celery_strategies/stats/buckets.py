@@ -1,0 +1,191 @@
+"""Add reports to a queue's buckets and totals, in bounded memory. This module does no I/O.
+
+A *bucket* has the usage of one interval, and the totals have that of all time. Each is stored as compressed JSON.
+
+Both keep only the heaviest tenants by name. They find those with the *frequent items* summary of Misra and Gries, in
+the mergeable form of Agarwal et al., "Mergeable Summaries" (2012). Simply keeping the tenants that have used the most
+would not do: one second of a new tenant's flood is less than an hour of any other tenant, so it would never get in.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from copy import copy
+from dataclasses import dataclass, field
+from typing import NamedTuple, TypeVar
+
+from typing_extensions import Self
+
+from celery_strategies.broker.constants import MAX_USAGE_NAMES
+from celery_strategies.stats.models import (
+    MAX_PERIOD,
+    OTHER_TASKS,
+    Stats,
+    Usage,
+    UsageByTenant,
+    sort_by_weight,
+)
+
+B = TypeVar("B", bound="Bucket")
+
+#: How many tenants of a queue have totals of their own.
+MAX_COUNTED_TENANTS = 20
+#: The seconds after which a slot-second counts half in the choice of those tenants.
+HALF_LIFE = 300
+#: A tenant takes the place of another only with a multiple of its score, a share of the queue's recent slot-seconds,
+#: and some slot-seconds. Otherwise 100,000 similar tenants would each get a short-lived time series.
+MIN_LEAD, MIN_SHARE, MIN_SLOT_SECONDS = 2, 0.02, 1
+
+
+class Resolution(NamedTuple):
+    """How long buckets are, and for how long they are kept, in seconds."""
+
+    interval: int
+    retention: int
+    #: How many tenants a bucket keeps by name once it has ended, and how many tasks. None is all.
+    tenants: int
+    tasks: int | None
+
+    @staticmethod
+    def select(period: float) -> Resolution:
+        """Return the finest resolution that covers the last *period* seconds. Raise ValueError if there is none."""
+        if not 0 < period <= MAX_PERIOD:
+            raise ValueError(f"the period must be more than 0 s and at most 24 h, not {period:g} s")
+        return next(each for each in RESOLUTIONS if period <= each.retention)
+
+    def list_starts(self, start: float, end: float) -> range:
+        """Return the starts of the buckets that overlap a period, as far as they are kept at its end."""
+        first = max(start, end - self.retention) // self.interval
+        return range(int(first) * self.interval, int(end) + 1, self.interval)
+
+
+#: Finest first.
+RESOLUTIONS = (
+    Resolution(15, 600, MAX_USAGE_NAMES, None),
+    Resolution(600, 7200, 20, 20),
+    Resolution(3600, MAX_PERIOD, 20, 20),
+)
+
+
+@dataclass
+class Bucket:
+    """A queue's usage in one interval. The jobs without a tenant have an empty name."""
+
+    tenants: dict[str, Usage] = field(default_factory=dict)
+    others: Usage = field(default_factory=Usage)
+    tasks: dict[str, Stats] = field(default_factory=dict)
+    #: The summary of Misra and Gries. A tenant's *score* is an estimate of its slot-seconds. With 50 names, it is too
+    #: low by at most 1/51 of all slot-seconds, so a tenant that has used more than that always has a score.
+    scores: dict[str, float] = field(default_factory=dict)
+
+    def add(self, report: UsageByTenant) -> None:
+        """Count a report."""
+        self._add_scores(report)
+        self._choose_tenants(report)
+        for name, usage in report.tenants.items():
+            self.tenants.get(name or "", self.others).add(usage)
+        self.others.add(report.others)
+        for task, stats in report.tasks.items():
+            self.tasks.setdefault(task, Stats()).add(stats)
+
+    def add_part(self, report: UsageByTenant, start: float, end: float) -> None:
+        """Count the slot-seconds of a report that fall between two times, and the rest if the report ends there.
+
+        A report that an outage of Redis has delayed would otherwise show more slots in one bucket than exist.
+        """
+        if report.end < start or end <= report.start:
+            return
+        seconds = min(end, report.end) - max(start, report.start)
+        fraction = seconds / (report.end - report.start) if report.end > report.start else 1
+        is_last = report.end < end
+
+        def take(usage: Usage) -> Usage:
+            part = copy(usage) if is_last else Usage()
+            part.slot_seconds = fraction * usage.slot_seconds
+            return part
+
+        tenants = {name: take(usage) for name, usage in report.tenants.items()}
+        self.add(UsageByTenant(0, 0, tenants, take(report.others), report.tasks if is_last else {}))
+
+    def _add_scores(self, report: UsageByTenant) -> None:
+        """Add a report to the scores. If too many result, all are reduced by the highest that is dropped."""
+        # A bucket that has ended has no scores, but may still get a late report.
+        scores = self.scores or {name: each.slot_seconds for name, each in self.tenants.items()}
+        for name, usage in report.tenants.items():
+            scores[name or ""] = scores.get(name or "", 0) + usage.slot_seconds
+        ranked = sorted(scores.items(), key=lambda item: -item[1])
+        dropped = ranked[MAX_USAGE_NAMES][1] if len(ranked) > MAX_USAGE_NAMES else 0
+        self.scores = {name: round(score - dropped, 6) for name, score in ranked[:MAX_USAGE_NAMES]}
+
+    def _choose_tenants(self, report: UsageByTenant) -> None:
+        """Name the tenants that have a score, and move the rest to ``others``."""
+        named = {name: self.tenants.pop(name, None) or Usage() for name in self.scores}
+        self.others = Usage.add_up([self.others, *self.tenants.values()])
+        self.tenants = named
+
+    def shrink(self, tenants: int, tasks: int | None) -> None:
+        """Sum all but this many of the heaviest tenants and of the busiest tasks, in a bucket that has ended."""
+        self.scores = {}
+        heaviest = sorted(self.tenants, key=lambda name: -self.tenants[name].slot_seconds)
+        self.others = Usage.add_up([self.others, *map(self.tenants.pop, heaviest[tenants:])])
+        busiest = sorted(self.tasks.keys() - {OTHER_TASKS}, key=lambda n: -self.tasks[n].attempts)
+        for name in [] if tasks is None else busiest[tasks:]:
+            self.tasks.setdefault(OTHER_TASKS, Stats()).add(self.tasks.pop(name))
+
+    def get_usage(self, start: float, end: float) -> UsageByTenant:
+        """Return the figures for a reader."""
+        tenants = sort_by_weight({name or None: each for name, each in self.tenants.items()})
+        return UsageByTenant(start, end, tenants, self.others, self.tasks)
+
+    def encode(self) -> bytes:
+        """Return the stored form."""
+        text = json.dumps(vars(self), separators=(",", ":"), default=lambda each: each.dump())
+        return zlib.compress(text.encode(), level=3)
+
+    @classmethod
+    def decode(cls, encoded: bytes | None) -> Self:
+        """Reverse :meth:`encode`. None is an empty bucket."""
+        bucket = cls()
+        for name, value in json.loads(zlib.decompress(encoded) if encoded else "{}").items():
+            is_usage = isinstance(getattr(bucket, name, None), Usage)
+            setattr(bucket, name, Usage.load(value) if is_usage else value)
+        bucket.tenants = {name: Usage.load(each) for name, each in bucket.tenants.items()}
+        bucket.tasks = {name: Stats.load(each) for name, each in bucket.tasks.items()}
+        return bucket
+
+
+@dataclass
+class Totals(Bucket):
+    """A queue's usage since its first report. No figure decreases: see ``UsageCounters``."""
+
+    total: Usage = field(default_factory=Usage)
+    #: The slot-seconds of all tenants. Like the scores, they have decayed until ``updated_at``.
+    recent_total: float = 0
+    updated_at: float = 0
+    #: When the first report began. None before that.
+    created_at: float | None = None
+
+    def add(self, report: UsageByTenant) -> None:
+        """Count a report."""
+        if self.created_at is None:
+            self.created_at = report.start
+        decay = 0.5 ** (max(0, report.end - self.updated_at) / HALF_LIFE)
+        self.scores = {name: decay * score for name, score in self.scores.items()}
+        self.recent_total = decay * self.recent_total + report.total.slot_seconds
+        self.updated_at = max(self.updated_at, report.end)
+        self.total.add(report.total)
+        super().add(report)
+
+    def _choose_tenants(self, report: UsageByTenant) -> None:
+        """Name each tenant of a report if there is room, or if it is much heavier than the lightest named one."""
+        threshold = max(MIN_SHARE * self.recent_total, MIN_SLOT_SECONDS)
+        for name in (each or "" for each in report.tenants):
+            if name not in self.tenants and len(self.tenants) >= MAX_COUNTED_TENANTS:
+                lightest = min(self.tenants, key=lambda each: self.scores.get(each, 0))
+                if self.scores.get(name, 0) < max(
+                    threshold, MIN_LEAD * self.scores.get(lightest, 0)
+                ):
+                    continue
+                del self.tenants[lightest]
+            self.tenants.setdefault(name, Usage())

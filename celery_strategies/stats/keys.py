@@ -1,0 +1,8 @@
+"""The keys of the statistics. ``buckets.py`` describes their contents."""
+
+TEMPLATES = {
+    "usage": "{<queue>}:usage",
+    "usage_bucket": "{<queue>}:usage:<bucket>",
+    "usage_queues": "usage_queues",
+    "usage_report_number": "usage_report_number:<id>",
+}

@@ -1,0 +1,93 @@
+"""Add up what a worker's slots have run, and report that to Redis."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict, deque
+from collections.abc import Iterator
+
+from celery_strategies.broker.constants import MAX_USAGE_NAMES
+from celery_strategies.broker.models import HeartbeatReply, is_broadcast_queue
+from celery_strategies.broker.store import Store
+from celery_strategies.ipc.shared import SharedState
+from celery_strategies.stats.models import Usage, UsageByTenant
+from celery_strategies.stats.store import find_queues_with_counts, send_report
+
+#: Seconds between two reports of a busy worker. A machine that fails loses the usage since the last one.
+REPORT_INTERVAL = 1
+#: In that time, a queue gets at most this many reports, so that few collide. A worker also sends at most this many.
+MAX_REPORTS = 20
+#: Seconds between two reports for a queue that starts no jobs. Its jobs can still fail, and a report dates that.
+IDLE_REPORT_INTERVAL = 60
+#: How often a report may collide before it waits for the next turn, and before a worker that stops gives it up.
+MAX_COLLISIONS, MAX_LAST_COLLISIONS = 3, 100
+
+
+class UsageReporter:
+    """Report a worker's usage. The sidecar does so regularly, and the main process once after the sidecar's exit."""
+
+    def __init__(self, worker: SharedState) -> None:
+        self._worker = worker
+        self.next_run = 0.0
+        self._interval: float = REPORT_INTERVAL
+        self._next_idle_report = time.monotonic() + IDLE_REPORT_INTERVAL
+        #: The reports that Redis has not confirmed, each after its number and its queue.
+        self._unconfirmed = deque[tuple[int, str, UsageByTenant]]()
+
+    def on_heartbeat(self, reply: HeartbeatReply) -> None:
+        """Adapt the interval to the number of workers that share a queue with this one."""
+        self._interval = REPORT_INTERVAL * max(1, (1 + reply.competitors) / MAX_REPORTS)
+
+    def run(self, store: Store, max_collisions: int = MAX_COLLISIONS) -> Iterator[None]:
+        """Send what the slots have run since the last report, yielding between the steps.
+
+        The reports that are left from an earlier turn go first. Until they succeed, newer runs stay in the run log.
+        That cannot grow far, because slots start no jobs without Redis.
+        """
+        self.next_run = time.monotonic() + self._interval
+        yield from self._send(store, max_collisions)
+        if not self._unconfirmed:
+            reports, state = self._collect(store), self._worker.table.worker
+            busy_queues = sum(bool(each.tenants) for each in reports.values())
+            self.next_run += REPORT_INTERVAL * (max(0, busy_queues - 1) // MAX_REPORTS)
+            for queue, report in reports.items():
+                state.usage_report_number += 1
+                self._unconfirmed.append((state.usage_report_number, queue, report))
+            yield from self._send(store, max_collisions)
+
+    def finish(self, store: Store) -> None:
+        """Send a last report, without yielding."""
+        for _ in self.run(store, MAX_LAST_COLLISIONS):
+            pass
+
+    def _send(self, store: Store, max_collisions: int) -> Iterator[None]:
+        """Send the unconfirmed reports in order, unless other workers keep writing first."""
+        collisions = 0
+        while self._unconfirmed and collisions < max_collisions:
+            if (yield from send_report(store, self._worker.worker_id, *self._unconfirmed[0])):
+                self._unconfirmed.popleft()
+                collisions = 0
+            else:
+                collisions += 1
+
+    def _collect(self, store: Store) -> dict[str, UsageByTenant]:
+        """Read the run log, and return the reports by queue."""
+        reports = {}
+        if time.monotonic() >= self._next_idle_report:
+            self._next_idle_report = time.monotonic() + IDLE_REPORT_INTERVAL
+            names = [
+                name for name in self._worker.control_log.options if not is_broadcast_queue(name)
+            ]
+            reports = dict.fromkeys(find_queues_with_counts(store, names), UsageByTenant())
+        tenants = defaultdict[str, dict[str | None, Usage]](lambda: defaultdict(Usage))
+        ages = defaultdict[str, float](float)
+        for queue, tenant, seconds, is_start, wait, age in self._worker.runs.read():
+            usage = tenants[queue][tenant]
+            usage.slot_seconds += seconds
+            if is_start:
+                usage.add_start(wait)
+            if age > ages[queue]:
+                ages[queue] = age
+        for queue, usages in tenants.items():
+            reports[queue] = UsageByTenant(0, ages[queue], usages).keep_heaviest(MAX_USAGE_NAMES)
+        return reports
