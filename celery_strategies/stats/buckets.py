@@ -120,7 +120,7 @@ class Bucket:
 
     def _choose_tenants(self, report: UsageByTenant) -> None:
         """Name the tenants that have a score, and move the rest to ``others``."""
-        named = {name: self.tenants.pop(name, None) or Usage() for name in self.scores}
+        named = {name: self.tenants.pop(name, Usage()) for name in self.scores}
         self.others = Usage.add_up([self.others, *self.tenants.values()])
         self.tenants = named
 

@@ -19,8 +19,10 @@ REPORT_INTERVAL = 1
 MAX_REPORTS = 20
 #: Seconds between two reports for a queue that starts no jobs. Its jobs can still fail, and a report dates that.
 IDLE_REPORT_INTERVAL = 60
-#: How often a report may collide before it waits for the next turn, and before a worker that stops gives it up.
-MAX_COLLISIONS, MAX_LAST_COLLISIONS = 3, 100
+#: A report that collides this often waits for the next turn. More attempts would only add to a congestion.
+MAX_COLLISIONS = 3
+#: For how many seconds a worker that stops repeats reports that collide.
+FINISH_TIMEOUT = 2
 
 
 class UsageReporter:
@@ -38,14 +40,14 @@ class UsageReporter:
         """Adapt the interval to the number of workers that share a queue with this one."""
         self._interval = REPORT_INTERVAL * max(1, (1 + reply.competitors) / MAX_REPORTS)
 
-    def run(self, store: Store, max_collisions: int = MAX_COLLISIONS) -> Iterator[None]:
+    def run(self, store: Store) -> Iterator[None]:
         """Send what the slots have run since the last report, yielding between the steps.
 
         The reports that are left from an earlier turn go first. Until they succeed, newer runs stay in the run log.
         That cannot grow far, because slots start no jobs without Redis.
         """
         self.next_run = time.monotonic() + self._interval
-        yield from self._send(store, max_collisions)
+        yield from self._send(store)
         if not self._unconfirmed:
             reports, state = self._collect(store), self._worker.table.worker
             busy_queues = sum(bool(each.tenants) for each in reports.values())
@@ -53,17 +55,19 @@ class UsageReporter:
             for queue, report in reports.items():
                 state.usage_report_number += 1
                 self._unconfirmed.append((state.usage_report_number, queue, report))
-            yield from self._send(store, max_collisions)
+            yield from self._send(store)
 
     def finish(self, store: Store) -> None:
         """Send a last report, without yielding."""
-        for _ in self.run(store, MAX_LAST_COLLISIONS):
-            pass
+        deadline = time.monotonic() + FINISH_TIMEOUT
+        list(self.run(store))
+        while self._unconfirmed and time.monotonic() < deadline:
+            list(self.run(store))
 
-    def _send(self, store: Store, max_collisions: int) -> Iterator[None]:
+    def _send(self, store: Store) -> Iterator[None]:
         """Send the unconfirmed reports in order, unless other workers keep writing first."""
         collisions = 0
-        while self._unconfirmed and collisions < max_collisions:
+        while self._unconfirmed and collisions < MAX_COLLISIONS:
             if (yield from send_report(store, self._worker.worker_id, *self._unconfirmed[0])):
                 self._unconfirmed.popleft()
                 collisions = 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from unittest.mock import Mock
 
@@ -335,6 +336,23 @@ def test_a_report_that_keeps_colliding_waits_for_the_next_turn_and_counts_once(w
     usage_reporter.finish(store)
     starts = {name: each.starts for name, each in read().usage.tenants.items()}
     assert starts == {"acme": 2, "zed": rivals}
+
+
+@pytest.mark.parametrize(("collisions", "starts"), [(10, 1), (10**9, 0)])
+def test_a_stopping_worker_repeats_a_report_that_collides_but_not_for_ever(
+    worker, send, read, monkeypatch, collisions, starts
+):
+    attempts, send_report = itertools.count(), reporter.send_report
+
+    def collide(*arguments):
+        return next(attempts) >= collisions and (yield from send_report(*arguments))
+
+    monkeypatch.setattr(reporter, "send_report", collide)
+    monkeypatch.setattr(reporter, "time", Mock(monotonic=itertools.count(0, 0.1).__next__))
+    send("a", tenant="acme")
+    worker.step()
+    worker.stop()
+    assert read().usage.total.starts == starts
 
 
 def test_an_idle_worker_dates_the_failures_of_jobs_that_never_start(
