@@ -96,6 +96,7 @@ def test_only_the_broker_and_the_features_send_redis_commands():
         "broker",
         "cluster",
         "resumable",
+        "stats",
         "testing",
         "unique",
     }  # testing has a server.
