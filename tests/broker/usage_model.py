@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Generator
 from functools import partial
 
@@ -24,6 +24,7 @@ class UsageModel:
         self._numbers = itertools.count(1)
         #: The reports that have read the statistics, and not written them yet. Each is from a worker of its own.
         self._halfway: list[tuple[Generator[None, None, bool], str, str | None]] = []
+        self._succeeded = Counter[str]()
         self._expected = defaultdict[str, dict[str | None, Usage]](lambda: defaultdict(Usage))
 
     def add_failure(self, queue: str, tenant: str | None) -> None:
@@ -45,8 +46,10 @@ class UsageModel:
         """Jobs may have ended and other workers may have reported meanwhile. A report counts if Redis says so."""
         while self._halfway:
             steps, queue, tenant = self._halfway.pop()
+            self.check(queue)
             if run_to_end(steps):
                 self._expected[queue][tenant].add(ONE_SECOND)
+            self.check(queue)
 
     def check(self, queue: str) -> None:
         counters, _ = get_usage(self._store, queue, 0, 1)
@@ -55,3 +58,6 @@ class UsageModel:
         assert counters.total == Usage.add_up(expected.values()), "wrong total of usage"
         failed = sum(each.failed for each in counters.tasks.values())
         assert failed == counters.total.failures, "tasks and tenants disagree about the failures"
+        succeeded = sum(each.succeeded for each in counters.tasks.values())
+        assert succeeded >= self._succeeded[queue], "the count of successes has decreased"
+        self._succeeded[queue] = succeeded
