@@ -55,9 +55,8 @@ from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.operations.editing import Edit
 from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.queues import is_broadcast
-from celery_strategies.cluster.routes import validate_override
-from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, truncate_line
+from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import ALL_TENANTS, parse_limit_rule, read_settings, validate_name
 from celery_strategies.stats.buckets import Resolution
 from celery_strategies.stats.models import UsageByTenant
@@ -465,9 +464,7 @@ class Client:
             priority = steps[max(0, bisect_right(steps, job.priority or 0) - 1)]
             return Edit(job.stored, rewrite_message(raw, queue=to), to, priority)
 
-        return operation.run(
-            move, dry_run, on_progress, applies_to_all=not self.store.partitions.map
-        )
+        return operation.run(move, dry_run, on_progress, applies_to_all=not self.store.partition)
 
     @_connected
     def cancel(
@@ -586,9 +583,9 @@ class Client:
         target, options, rule = Target.parse(names), {"to": to, "rate": rate, "burst": burst}, None
         if (to, rate, burst) != (None, None, None):
             rule = parse_limit_rule("limit", options, is_for_task=bool(target.task))
-        if rule and self.store.partitions.map:
+        if rule and self.store.partition:
             import_task_names(self.app)  # The routes of the tasks decide.
-            validate_override(self.app, self.store.partitions.map, target.limit_id, rule)
+            self.store.partitions.validate_override(self.app, target.limit_id, rule)
         for store in (stores := find_stores(self.app, self.store, target, is_limit=True)):
             store.override_limit(target.limit_id, rule)
         self._audit("set limit", **target._asdict(), **options, reset=rule is None or None)

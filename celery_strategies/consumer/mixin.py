@@ -2,8 +2,6 @@
 
 The loop is part of a Kombu consumer mixin, where it replaces Kombu's polling. It has two users. A plain Kombu program
 subclasses the mixin, and so does ``execution.runner.TaskConsumer``, which runs each slot of a Celery worker.
-
-Kombu's private names here are pinned by ``tests/upstream/test_worker.py``.
 """
 
 from __future__ import annotations
@@ -20,7 +18,12 @@ from kombu import Connection, Consumer
 from kombu.exceptions import OperationalError
 from kombu.mixins import ConsumerMixin
 
-from celery_strategies.broker.connect import get_cluster_transport, validate_broker, validate_layout
+from celery_strategies.broker.connect import (
+    get_cluster_transport,
+    place_worker,
+    validate_broker,
+    validate_layout,
+)
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.broker.models import (
@@ -51,6 +54,7 @@ from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import CONSUMER_ATTRIBUTES, load_settings
 from celery_strategies.strategies import Strategy, call_custom_strategy
 from celery_strategies.system import validate_platform
+from celery_strategies.upstream.broker import run_callbacks
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +75,7 @@ class KombuDelivery(Delivery):
         self.mark_started()
         self.start_run()
         try:
-            consumer._receive_callback(self.message)
+            run_callbacks(consumer, self.message)
         except ConnectionLost:
             raise
         except Exception as error:
@@ -308,10 +312,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         settings = load_settings(
             {f"strategies_{name}": getattr(self, name, None) for name in CONSUMER_ATTRIBUTES}
         )
-        if cluster := get_cluster_transport(self.connection):
-            settings = cluster.place_consumer(settings)
-        else:
-            settings.validate_single_server()
+        settings = place_worker(settings, self.connection)
         name = f"{type(self).__name__}@{socket.gethostname()}"
         context = WorkerContext(self.connection, settings, name=name, max_slots=1)
         context.run_in_background(context.supervise_sidecar, "Watchdog")
