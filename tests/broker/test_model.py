@@ -421,7 +421,7 @@ class RandomRun(LongJobSimulation):
         self.sent_calls.append(call)
         self.usage.check(queue)
         if self.chance(0.4):
-            self.usage.begin_slow_report(queue, choice(self.tenants))
+            self.usage.begin_slow_report(self.draw_queue(), choice(self.tenants))
 
     def retry_failed_job(self) -> None:
         queue = self.draw_queue()
