@@ -13,7 +13,7 @@ from typing import Any
 #: The import paths, within this package, of what each seam has. They are called in this order.
 SEAMS = {
     # Modules whose ``TEMPLATES``, constants and enums the scripts can use. See ``broker/scripts.py``.
-    "lua_names": ("resumable.keys", "resumable.models", "unique.keys"),
+    "lua_names": ("resumable.keys", "resumable.models", "stats.keys", "unique.keys"),
     # (app) as a worker starts. Returns the ranks of some queues, which ``strategies_ranks`` overrides.
     "queue_ranks": ("topics:get_subscription_ranks",),
     # (app, channel) when Redis may have lost its data. See ``worker/restore.py``.
@@ -34,6 +34,9 @@ SEAMS = {
     "on_start": ("resumable.job:attach_checkpointer",),
     # (envelope) if Celery retries the job of a dead child. Returns the message properties that the retry inherits.
     "lost_job_properties": ("resumable.job:get_saved_properties",),
+    # (worker) returns a duty of the sidecar. That calls its ``on_heartbeat(reply)``, steps through ``run(store)`` when
+    # ``next_run`` has come, and the worker's last process calls ``finish(store)``.
+    "sidecar_duties": ("stats.reporter:UsageReporter",),
 }
 
 
