@@ -25,9 +25,9 @@ LAYERS = [
 
 
 def get_layer(name: str) -> int:
-    """Return the index of a file's layer. Any script may count an outcome, so ``_stats.lua`` is in the first."""
+    """Return the index of a file's layer."""
     folder = PATHS[name].parent.name
-    return 0 if name == "_stats" else LAYERS.index("features" if folder == "lua" else folder)
+    return LAYERS.index("features" if folder == "lua" else folder)
 
 
 def get_code(name: str) -> str:

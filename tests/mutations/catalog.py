@@ -65,7 +65,7 @@ MUTATIONS = {
         "stats/lua/write_usage.lua", "tonumber(number) <= (", "tonumber(number) < ("
     ),
     "failure-loses-its-tenant": Mutation(
-        "broker/lua/core/_stats.lua",
+        "broker/lua/base/_stats.lua",
         "  count_for_tenant(queue, subqueue)",
         "  count_for_tenant(queue)",
     ),

@@ -1,4 +1,4 @@
-"""The *stats entry*, which tells the script that ends an attempt what to count. See ``lua/core/_stats.lua``."""
+"""The *stats entry*, which tells the script that ends an attempt what to count. See ``lua/base/_stats.lua``."""
 
 from __future__ import annotations
 

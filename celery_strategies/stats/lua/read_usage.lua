@@ -2,9 +2,6 @@
 -- ARGV: prefix, queue
 -- Returns: {the time in ms, the version and the totals (both optional), the two hashes of _stats.lua}
 -- Safe to repeat: it only reads.
-local call = require('commands').call
-local clock = require('clock')
-local keys = require('keys')
 
 local queue = ARGV[2]
 local version, totals = unpack(call('HMGET', keys.usage(queue), 'version', 'totals'))

@@ -3,12 +3,7 @@
 --   length of the first hash, then for each bucket: name, seconds to live, value; then the two hashes that were read
 -- Returns: 1, or 0 if another worker has written since that read
 -- Safe to repeat: a report is ignored unless its number is higher than the worker's last.
-local clock = require('clock')
-local commands = require('commands')
-local keys = require('keys')
 local stats = require('stats')
-
-local call = commands.call
 
 local queue, number_key, number, version, totals = ARGV[2], keys.usage_report_number(ARGV[3]), unpack(ARGV, 4, 6)
 local FIRST_BUCKET = 9

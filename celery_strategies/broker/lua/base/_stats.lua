@@ -3,16 +3,12 @@
 --
 -- One hash has a field `<counter>:<run time bucket>:<task>` for each count, and `runtime::<task>` for the total run
 -- time in microseconds. Another has the failures by tenant.
-local call = require('commands').call
-local clock = require('clock')
-local keys = require('keys')
-
 local stats = { TTL_MS = 7 * clock.DAY_MS }
 
 -- Count a failure for the tenant of a subqueue. The names in the hash are bounded.
 local function count_for_tenant(queue, subqueue)
   local key = keys.usage_failures(queue)
-  local field = require('ids').parse_subqueue(subqueue):sub(1, constants.MAX_TENANT_NAME_BYTES)
+  local field = ids.parse_subqueue(subqueue):sub(1, constants.MAX_TENANT_NAME_BYTES)
   if call('HLEN', key) >= constants.MAX_USAGE_NAMES and call('HEXISTS', key, field) == 0 then
     field = constants.OTHER_TENANTS_FIELD
   end
