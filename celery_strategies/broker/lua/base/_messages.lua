@@ -4,6 +4,8 @@ local messages = {}
 
 -- Matches the characters that a tenant's name cannot contain.
 local INVALID_IN_TENANT = '[%z' .. constants.ID_SEPARATOR .. ']'
+-- An ETA as Celery writes it, such as 2026-12-28T09:30:00.250000+01:00.
+local ISO_PATTERN = '^(%d%d%d%d)%-(%d%d)%-(%d%d)T(%d%d):(%d%d):(%d%d%.?%d*)([+-])(%d%d):(%d%d)$'
 
 -- Return JSON with each unpaired UTF-16 surrogate replaced. Python writes those for half an emoji; cjson refuses them.
 local function replace_lone_surrogates(json)
@@ -77,6 +79,22 @@ end
 function messages.read_task(envelope)
   local task = envelope.headers.task
   return type(task) == 'string' and task:sub(1, constants.MAX_TASK_NAME_BYTES) or ''
+end
+
+-- Return the Unix time in milliseconds of a header, or nil if it does not match ISO_PATTERN.
+function messages.parse_time(value)
+  local year, month, day, hour, minute, second, sign, zone_hours, zone_minutes = tostring(value):match(ISO_PATTERN)
+  if not year or not tonumber(second) then
+    return nil
+  end
+  -- In years that begin in March, the leap day is the last day, and each five months have 153 days.
+  year, month = year - (tonumber(month) < 3 and 1 or 0), (month + 9) % 12
+  local leap_days = math.floor(year / 4) - math.floor(year / 100) + math.floor(year / 400)
+  local days = 365 * year + leap_days + math.floor((153 * month + 2) / 5) + day - 719469
+  local zone = (sign == '-' and -1 or 1) * (60 * zone_hours + zone_minutes)
+  -- These steps round as Python's do, so that equal ETAs get equal scores, whoever has scheduled them.
+  local microseconds = 6e7 * (60 * (24 * days + hour) + minute - zone) + math.floor(1e6 * second + 0.5)
+  return microseconds / 1e6 * 1000
 end
 
 return messages

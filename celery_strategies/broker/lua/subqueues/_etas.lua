@@ -13,30 +13,12 @@ local subqueues = require('subqueues')
 local etas = {}
 
 local BATCH_SIZE = 100
--- An ETA as Celery writes it, such as 2026-12-28T09:30:00.250000+01:00.
-local ISO_PATTERN = '^(%d%d%d%d)%-(%d%d)%-(%d%d)T(%d%d):(%d%d):(%d%d%.?%d*)([+-])(%d%d):(%d%d)$'
-
--- Return the Unix time in milliseconds of a header, or nil if it does not match ISO_PATTERN.
-local function parse_time(value)
-  local year, month, day, hour, minute, second, sign, zone_hours, zone_minutes = tostring(value):match(ISO_PATTERN)
-  if not year or not tonumber(second) then
-    return nil
-  end
-  -- In years that begin in March, the leap day is the last day, and each five months have 153 days.
-  year, month = year - (tonumber(month) < 3 and 1 or 0), (month + 9) % 12
-  local leap_days = math.floor(year / 4) - math.floor(year / 100) + math.floor(year / 400)
-  local days = 365 * year + leap_days + math.floor((153 * month + 2) / 5) + day - 719469
-  local zone = (sign == '-' and -1 or 1) * (60 * zone_hours + zone_minutes)
-  -- These steps round as Python's do, so that equal ETAs get equal scores, whoever has scheduled them.
-  local microseconds = 6e7 * (60 * (24 * days + hour) + minute - zone) + math.floor(1e6 * second + 0.5)
-  return microseconds / 1e6 * 1000
-end
 
 -- Return the ETA in an envelope if all that a slot would do now is to schedule the job, else nil.
 local function get_eta(envelope, now_ms)
   local headers = envelope.headers
-  local eta_ms, expires = parse_time(headers.eta), headers.expires or cjson.null
-  if not eta_ms or eta_ms <= now_ms or expires ~= cjson.null and (parse_time(expires) or 0) <= now_ms then
+  local eta_ms, expires = messages.parse_time(headers.eta), headers.expires or cjson.null
+  if not eta_ms or eta_ms <= now_ms or expires ~= cjson.null and (messages.parse_time(expires) or 0) <= now_ms then
     return nil
   end
   local is_special = type(headers[constants.SEQUENCE_HEADER]) == 'string' or hooks.has_claim(envelope)
