@@ -100,8 +100,10 @@ class Sidecar:
         self.waker.disconnect()
         if not self._worker.stopped:
             self.recoverer.recover_own_worker()
-            with suppress(*REDIS_ERRORS):
-                for duty in self._duties:
+        with suppress(*REDIS_ERRORS):
+            for duty in self._duties:
+                # The main process finishes too, but lacks what a duty under way has already read.
+                if duty in self._operations or not self._worker.stopped:
                     duty.finish(self.context.store)
 
     def _is_worker_running(self) -> bool:

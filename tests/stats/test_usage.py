@@ -323,6 +323,18 @@ def test_the_sidecar_writes_one_bucket_in_each_turn(worker, send, read, monkeypa
     assert read().usage.total.starts == 1
 
 
+def test_a_sidecar_that_is_stopped_during_a_report_completes_it(worker, send, read):
+    send("a", tenant="acme")
+    worker.step()
+    sidecar = worker.create_sidecar()
+    while not worker.context.table.worker.usage_report_number:
+        sidecar.run_duties()
+    worker.context.table.worker.stopped = True
+    sidecar.run()
+    reporter.UsageReporter(worker.context).finish(worker.context.store)
+    assert read().usage.total.starts == 1
+
+
 def test_a_report_that_keeps_colliding_waits_for_the_next_turn_and_counts_once(worker, send, read):
     usage_reporter, store, rivals = reporter.UsageReporter(worker.context), worker.context.store, 0
     send("a", tenant="acme")
