@@ -42,7 +42,7 @@ class ScriptedMessage(Protocol):
     def get_arguments(self) -> Sequence[str]:
         """Return the arguments of the script."""
 
-    def resolve_job_id(self, app: Any, channel: Any, reply: Any) -> str:
+    def resolve_job_id(self, channel: Any, reply: Any) -> str:
         """Return the id of the job that stands for the call, given the reply of the script."""
 
 

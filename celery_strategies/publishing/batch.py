@@ -72,7 +72,7 @@ def publish_batch(signatures: Sequence[Signature]) -> list[AsyncResult]:
         finally:
             current_batch.reset(previous)
         ids = {
-            call.id: call.resolve_job_id(app, channel, reply)
+            call.id: call.resolve_job_id(channel, reply)
             for call, reply in push_messages(channel, messages)
         }
     return [

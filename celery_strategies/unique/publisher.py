@@ -59,6 +59,8 @@ class UniqueCall(NamedTuple):
     max_wait_ms: float | None = None
     #: The token of a job whose result is stored, and which therefore no longer holds the key, although it is not acked.
     finished_token: str | None = None
+    #: The object of ``task``, which the producer's registry may lack. The script does not get it.
+    task_type: Task | None = None
 
     @property
     def script(self) -> str:
@@ -66,7 +68,8 @@ class UniqueCall(NamedTuple):
 
     def get_arguments(self) -> tuple[str, str]:
         """Return the arguments of the script."""
-        fields = {name: value for name, value in self._asdict().items() if value is not None}
+        values = self._replace(task_type=None)._asdict()
+        fields = {name: value for name, value in values.items() if value is not None}
         return json.dumps({**fields, "message": None, "priority": str(self.priority)}), self.message
 
     def push(self, channel: Any) -> list[bytes]:
@@ -74,13 +77,13 @@ class UniqueCall(NamedTuple):
         prefix = choose_prefix(channel, self.queue, self.key)
         return run_script(channel, prefix, self.script, *self.get_arguments())
 
-    def resolve_job_id(self, app: Celery, channel: Any, reply: list[bytes]) -> str:
+    def resolve_job_id(self, channel: Any, reply: list[bytes]) -> str:
         """Return the id of the new or the existing job, after publishing the call again if the existing job has ended.
 
         Celery stores a result just before the ack frees the key. A caller who has seen the result expects a new job.
         """
         job_id, running_token = (each.decode() for each in reply)
-        task = app.tasks[self.task] if running_token else None
+        task = self.task_type if running_token else None
         if task and has_readable_results(task) and has_result(task, job_id):
             return self._replace(finished_token=running_token).push(channel)[0].decode()
         return job_id
@@ -198,7 +201,7 @@ class _Publisher:
             channel.validate_unique_call(self._task, queue)  # Only a cluster's channel has it.
         if (batch := current_batch.get()) is not None:
             batch[queue, list_name].append(call)
-        elif (job_id := call.resolve_job_id(self._app, channel, call.push(channel))) != call.id:
+        elif (job_id := call.resolve_job_id(channel, call.push(channel))) != call.id:
             self._existing_id = job_id
 
     def _identify_tenant(self, headers: Mapping[str, object]) -> list[str | None]:
@@ -251,6 +254,7 @@ class _Publisher:
             delay_ms=delay_ms,
             expires_at=expires,
             max_wait_ms=self._declaration.max_wait_ms,
+            task_type=self._task,
         )
 
 

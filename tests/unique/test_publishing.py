@@ -275,6 +275,14 @@ def test_a_stored_result_ends_a_job_that_is_not_acked_yet(app, declare, web1):
     assert first != second == sync.delay(1).id
 
 
+def test_a_task_that_is_not_in_the_producers_registry_gets_its_running_job(app, declare, web1):
+    sync = declare(unique(until="end"), ignore_result=False)
+    del app.tasks["sync"]
+    first, reservation = sync.delay(1).id, web1.fetch()
+    await_result(web1.store, reservation.tag)
+    assert sync.delay(1).id == first
+
+
 def test_the_result_of_an_earlier_attempt_does_not_end_a_redelivered_job(app, declare, web1):
     sync = declare(unique(until="end"), ignore_result=False)
     first, reservation = sync.delay(1).id, web1.fetch()
