@@ -279,11 +279,6 @@ class JobCheckpointer(Checkpointer, RunHooks):
             changes[BACKOFF_SINCE_PROPERTY] = None
         return encode_properties(self._delivery.envelope, **latest.as_properties(), **changes)
 
-    def _build_yield(self) -> Yielded:
-        """Return the outcome of a job that gives up its slot."""
-        due_at = {DUE_AT_PROPERTY: round(time.time(), 3)}
-        return Yielded(self._build_properties(self._delivery.run_time, **due_at))
-
     def start(self) -> None:
         """Begin the checkpoint timeout, and record that a job which has yielded runs again.
 
@@ -356,7 +351,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
             job.slot.set_phase(Phase.FETCHED)
             logger.info("Task %s yields at a checkpoint", name)
             job.slot.state.stats_entry = encode_stats_entry("yielded", self._task_name)
-            job.settle(self._build_yield())
+            due_at = {DUE_AT_PROPERTY: round(time.time(), 3)}
+            job.settle(Yielded(self._build_properties(job.run_time, **due_at)))
             # If another queue took the slot, one job after the other would yield for the same waiting job.
             # Where ranks decide, they also do so for this slot.
             if get_deciding_fact(job.slot.context.info.strategy) != "rank":

@@ -22,6 +22,5 @@ from celery_strategies.settings.validators import (
     parse_limit_rule,
     validate_name,
     validate_partition_name,
-    validate_task_rule,
     validate_time_slice,
 )

@@ -91,16 +91,6 @@ def parse_concurrency(value: object) -> LimitRule:
     raise ValueError(CONCURRENCY_RULE)
 
 
-def validate_task_rule(setting: str, rule: LimitRule) -> None:
-    """Raise ImproperlyConfigured if the rule of a task limit has a percentage."""
-    if rule.percent is not None:
-        requirement = (
-            "must be an integer for a task, whose limit spans all queues. For a percentage of the slots, "
-            "route the task to a queue of its own and limit that queue"
-        )
-        raise invalid_setting(f"{setting}: to", f"{rule.percent:g}%", requirement)
-
-
 def parse_limit_rule(
     setting: str, options: Mapping[str, object], *, is_for_task: bool = False
 ) -> LimitRule:
@@ -124,8 +114,12 @@ def parse_limit_rule(
         rule = LimitRule() if to is None else parse_concurrency(to)
     except ValueError as error:
         raise invalid_setting(f"{setting}: to", to, f"must be {error}") from None
-    if is_for_task:
-        validate_task_rule(setting, rule)
+    if is_for_task and rule.percent is not None:
+        requirement = (
+            "must be an integer for a task, whose limit spans all queues. For a percentage of the slots, "
+            "route the task to a queue of its own and limit that queue"
+        )
+        raise invalid_setting(f"{setting}: to", f"{rule.percent:g}%", requirement)
     rule = rule._replace(
         interval_ms=0 if rate is None else _parse_interval_ms(f"{setting}: rate", rate),
         burst=1 if burst is None else _validate_integer(f"{setting}: burst", burst, minimum=1),

@@ -124,11 +124,6 @@ def _declare(name: str, declaration: UniqueDeclaration) -> Callable[[Target], Ta
     return build_decorator(name, attach, key=declaration.key)
 
 
-def has_unique_tasks() -> bool:
-    """Return whether this process has declared a unique or debounced task."""
-    return patches.When.UNIQUE_TASK in patches.applied
-
-
 def validate_tasks(app: Celery, _: Settings) -> None:
     """Raise ImproperlyConfigured if a wrapper hides one of the decorators from its task."""
     validate_wrappers(app.tasks.values(), UNIQUE_ATTRIBUTE)

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 from celery import signals
 
 from celery_strategies.broker.publish import run_script
-from celery_strategies.unique.declarations import has_unique_tasks
 from celery_strategies.unique.models import UniqueClaim
 from celery_strategies.upstream import app as upstream
+from celery_strategies.upstream import patches
 
 if TYPE_CHECKING:
     from celery.worker.request import Request
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 def prepare_stock_worker() -> None:
     """Free the key of each job that this worker receives, if it has a unique or debounced task."""
-    if has_unique_tasks():
+    if patches.When.UNIQUE_TASK in patches.applied:
         signals.task_received.connect(_on_task_received)
 
 

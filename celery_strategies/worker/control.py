@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache, partial
@@ -89,22 +89,7 @@ class ControlStore:
         self.partitions = open_partitions(context.broker.servers[0], store=context.store)
         self._worker_id = context.worker_id
         #: The default partition keeps the revokes for partitions that have no worker yet.
-        self._revoke_stores = list(dict.fromkeys([self.partitions.own, self.partitions.default]))
-
-    def load_revoked(self) -> None:
-        """Add the stored revokes to those that the worker knows."""
-        for store in self._revoke_stores:
-            state.revoked.update(store.get_revoked())
-
-    def revoke(self, task_ids: Sequence[str], *, renew: bool) -> None:
-        """Store revokes where this worker and those that start later read them. See ``Store.revoke``."""
-        for store in self._revoke_stores:
-            store.revoke(task_ids, *REVOKE_RETENTION, renew=renew)
-
-    def audit(self, command: str, details: Mapping[str, object]) -> None:
-        """Record a command in the audit log, unless another worker that has received it was first."""
-        actor = audit.Actor(None, "remote control")
-        audit.add_entry(self.partitions.default, actor, command, details, self._worker_id)
+        self.revoke_stores = list(dict.fromkeys([self.partitions.own, self.partitions.default]))
 
     def limit(self, app: Celery, /, **names: object) -> Mapping[str, object]:
         """Override the limit of a target with ``to``, ``rate`` and ``burst``. Without those, clear the override."""
@@ -243,8 +228,9 @@ class ControlHandlers:
         }
         if command not in FLEET_COMMANDS:
             details["worker"] = self.context.info.name
-        try:
-            self._store.audit(command, details)
+        store, actor = self._store.partitions.default, audit.Actor(None, "remote control")
+        try:  # Of the workers that receive a command, only the first records it.
+            audit.add_entry(store, actor, command, details, self.context.worker_id)
         except REDIS_ERRORS as error:
             logger.warning("Cannot record the command %s in the audit log: %s", command, error)
 
@@ -302,7 +288,8 @@ class ControlHandlers:
         self._known_revoked = set()
         # Redis has the revokes from before this worker started, or while it was disconnected.
         with suppress(ResponseError):  # Slots log why Redis refuses scripts.
-            self._store.load_revoked()
+            for store in self._store.revoke_stores:
+                state.revoked.update(store.get_revoked())
         self.propagate_changes(renew_revokes=False)
 
     def propagate_changes(self, *, renew_revokes: bool = True) -> None:
@@ -341,7 +328,8 @@ class ControlHandlers:
         if new := list(revoked - self._known_revoked):
             self.context.control_log.broadcast(RevokeTasks(new))
             try:
-                self._store.revoke(new, renew=renew)
+                for store in self._store.revoke_stores:
+                    store.revoke(new, *REVOKE_RETENTION, renew=renew)
             except ResponseError as error:
                 logger.warning(
                     "Cannot store %d revoked task ids: %s. Workers that start later may run these jobs",
