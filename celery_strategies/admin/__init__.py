@@ -3,8 +3,6 @@
 Its entry point is :class:`Client`, which returns typed values and prints nothing.
 """
 
-from __future__ import annotations
-
 from celery_strategies.admin.checks.doctor import check_jobs, run_checks
 from celery_strategies.admin.client import Client
 from celery_strategies.admin.explain import Explanation, FetchStep, JobNotFoundError, Reason

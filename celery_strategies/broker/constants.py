@@ -3,8 +3,6 @@
 A script writes ``constants.LOCK_TTL_MS``, and ``scripts.py`` puts the value in its place.
 """
 
-from __future__ import annotations
-
 from celery_strategies.settings.models import MAX_PRIORITY_LEVELS, MIN_HEARTBEAT_INTERVAL
 from celery_strategies.settings.models import ROUNDING_TOLERANCE as ROUNDING_TOLERANCE
 from celery_strategies.strategies import DEFAULT_RUN_TIME_MS as DEFAULT_RUN_TIME_MS

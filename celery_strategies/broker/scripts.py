@@ -32,7 +32,6 @@ from celery_strategies.broker.keys import DEFAULT_NAMES, PARAMETER, TEMPLATES, K
 
 #: The Lua files of the core and of the features. ``ack.lua`` is a script, and ``_clock.lua`` is the module ``clock``.
 PATHS = {path.stem: path for path in Path(__file__).parents[1].glob("*/lua/**/*.lua")}
-SCRIPT_NAMES = tuple(sorted(name for name in PATHS if name[0] != "_"))
 #: The scripts that run for each job, or several times a second. They are also functions: see ``functions.py``.
 FUNCTION_SCRIPTS = (
     "ack",

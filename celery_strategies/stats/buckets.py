@@ -13,7 +13,7 @@ import json
 import zlib
 from copy import copy
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from typing_extensions import Self
 
@@ -26,8 +26,6 @@ from celery_strategies.stats.models import (
     UsageByTenant,
     sort_by_weight,
 )
-
-B = TypeVar("B", bound="Bucket")
 
 #: How many tenants of a queue have totals of their own.
 MAX_COUNTED_TENANTS = 20

@@ -3,8 +3,6 @@
 Producers and workers never import this package.
 """
 
-from __future__ import annotations
-
 from celery_strategies.testing.jobs import Attempt
 from celery_strategies.testing.worker import Worker
 

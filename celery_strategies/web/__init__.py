@@ -5,8 +5,6 @@ Logic that a command could also use belongs in ``admin``. Pages are rendered on 
 Idiomorph 0.8.0 and uPlot 1.6.32.
 """
 
-from __future__ import annotations
-
 from celery_strategies.web import auth
 from celery_strategies.web.app import create_app
 

@@ -8,18 +8,13 @@ import pytest
 
 from celery_strategies.broker import scripts
 from celery_strategies.broker.models import DeliveryTag, LimitId, QueueOptions, SubqueueId
-from celery_strategies.broker.scripts import (
-    PRODUCER_SCRIPTS,
-    SCRIPT_NAMES,
-    load_script,
-    read_source,
-)
+from celery_strategies.broker.scripts import PRODUCER_SCRIPTS, load_script, read_source
 from celery_strategies.settings import LimitRule
 from celery_strategies.topics import store as topics_store
 from tests.support.worker import ROOT
 
 
-@pytest.mark.parametrize("name", SCRIPT_NAMES)
+@pytest.mark.parametrize("name", sorted(name for name in scripts.PATHS if name[0] != "_"))
 def test_a_script_states_its_contract_and_begins_with_a_harmless_write(name):
     for section in ("ARGV", "Returns", "Safe to repeat"):
         assert f"\n-- {section}: " in read_source(name)

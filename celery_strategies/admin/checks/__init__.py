@@ -1,5 +1,3 @@
 """The system checks that need the state of the queues. Importing a module registers its checks."""
 
-from __future__ import annotations
-
 from celery_strategies.admin.checks import crowding, doctor, jobs, order, partitions  # noqa: F401

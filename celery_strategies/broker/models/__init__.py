@@ -1,7 +1,5 @@
 """Values that Python and the Lua scripts exchange, each with its one encoder and parser."""
 
-from __future__ import annotations
-
 from celery_strategies.broker.models.failures import (
     Disposal,
     Failure,

@@ -1,7 +1,5 @@
 """The operations of workers on Redis: one typed method for each script in ``lua/``."""
 
-from __future__ import annotations
-
 from celery_strategies.broker.store.queues import QueueOperations
 from celery_strategies.broker.store.reservations import ReservationOperations
 from celery_strategies.broker.store.workers import WorkerOperations

@@ -1,7 +1,5 @@
 """The dashboard's routes. Names are URL parameters and not path segments, because they may contain any character."""
 
-from __future__ import annotations
-
 from celery_strategies.web.views import control, job_actions, jobs, simulator, status, tenants
 
 BLUEPRINTS = tuple(
