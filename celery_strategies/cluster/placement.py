@@ -137,10 +137,8 @@ def validate_placement(
 
 def validate_spread_queue(queue: Queue, settings: Settings, partition_map: PartitionMap) -> None:
     """Raise ImproperlyConfigured if a queue is in several partitions, and has an option that holds only within one."""
-    partitions, options = (
-        partition_map.get_partitions(queue.name),
-        build_queue_options(queue, settings),
-    )
+    partitions = partition_map.get_partitions(queue.name)
+    options = build_queue_options(queue, settings)
     tenant_rules = filter(None, [*options.tenant_limits.values(), options.tenant_default_limit])
     features = {
         "a single active consumer": options.single_active,

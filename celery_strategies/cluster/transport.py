@@ -135,16 +135,11 @@ class Channel(_KombuChannel):
 
     def get_key_prefixes(self, queue: str | None) -> list[str]:
         """Return the key prefixes of a queue's partitions, or of all that were ever mapped."""
-        mapping, execute = (
-            self.partition_map,
-            self.get_plain_client(self.global_keyprefix).execute_command,
-        )
-        names = (
-            mapping.names + mapping.read_former(execute)
-            if queue is None
-            else mapping.get_partitions(queue)
-        )
-        return [mapping.get_key_prefix(name) for name in names]
+        mapping = self.partition_map
+        if queue is not None:
+            return [mapping.get_key_prefix(name) for name in mapping.get_partitions(queue)]
+        former = mapping.read_former(self.get_plain_client(self.global_keyprefix).execute_command)
+        return [mapping.get_key_prefix(name) for name in mapping.names + former]
 
     def validate_unique_call(self, task: Task, queue: str) -> None:
         """Raise UniqueKeyError if a call of a unique task to this queue would miss its duplicates."""

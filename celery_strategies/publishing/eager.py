@@ -83,10 +83,8 @@ def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
     @wraps(apply)
     def apply_with_headers(task: Task, /, *args: object, **options: Any) -> object:
         check_task(task)
-        settings, current = (
-            load_producer_settings(task.app.conf),
-            _current_canvas.get() or _Canvas({}),
-        )
+        settings = load_producer_settings(task.app.conf)
+        current = _current_canvas.get() or _Canvas({})
         if not settings.fair_share:
             report_unused_block(settings, task.name, options)
         if not get_header_specs(settings):

@@ -230,10 +230,8 @@ class _Publisher:
         envelope = {**envelope, "headers": {**headers}, "properties": {**properties}}
         envelope["properties"].setdefault(SENT_AT_PROPERTY, round(now, 3))
         eta, expires = (_parse_time_ms(headers.get(name)) for name in ("eta", "expires"))
-        delay_ms, key = (
-            max(0, (eta or 0) - 1000 * now),
-            hashlib.sha256(identity.encode()).hexdigest()[:32],
-        )
+        delay_ms = max(0, (eta or 0) - 1000 * now)
+        key = hashlib.sha256(identity.encode()).hexdigest()[:32]
         envelope[UNIQUE_FIELD] = UniqueClaim(key, self._token, self._declaration.mode).encode()
         if self._is_debounced:
             delay_ms = self._declaration.wait_ms
