@@ -66,14 +66,7 @@ class ImproperlyConfigured(celery.exceptions.ImproperlyConfigured, click.ClickEx
 
 
 def unsupported_broker(transport: str) -> ImproperlyConfigured:
-    """Build the error for a broker that is not Redis.
-
-    Args:
-        transport: The name of the Kombu transport, such as ``"amqp"``.
-
-    Returns:
-        The exception, for the caller to raise.
-    """
+    """Build the error for a Kombu transport that is not Redis, such as ``"amqp"``."""
     return ImproperlyConfigured(
         f"celery-strategies supports Redis only, but the broker transport is {transport!r}; "
         "pass your app with -A and use a broker_url that starts with redis://, "
@@ -84,27 +77,13 @@ def unsupported_broker(transport: str) -> ImproperlyConfigured:
 def invalid_setting(setting: str, value: object, requirement: str) -> ImproperlyConfigured:
     """Build a single-line error for an invalid value.
 
-    Args:
-        setting: The name of the setting or option, as the user spelled it.
-        value: The invalid value.
-        requirement: What the value violates, such as "must be an integer from 1 to 10".
-
-    Returns:
-        The exception, for the caller to raise.
+    *setting* is spelled as the user did. *requirement* is what the value violates, such as "must be an integer".
     """
     return ImproperlyConfigured(f"{setting} = {truncate_line(repr(value))}: {requirement}")
 
 
 def suggest_name(name: str, known: Iterable[str]) -> str:
-    """Build a hint to append to an error about an unknown name.
-
-    Args:
-        name: The name that was not found.
-        known: The valid names.
-
-    Returns:
-        "did you mean ...?" if a valid name is similar, otherwise a list of the valid names.
-    """
+    """Return a hint for an error about an unknown name: "did you mean ...?", or else a list of the *known* names."""
     known = sorted(known)
     if close := get_close_matches(name, known, n=1):
         return f"did you mean {close[0]}?"

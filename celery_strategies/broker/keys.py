@@ -93,11 +93,7 @@ DEFAULT_NAMES = KombuNames()
 
 
 class Keys:
-    """Build key names.
-
-    Args:
-        names: How Kombu names its own keys. The prefix applies to all keys.
-    """
+    """Build key names. The prefix in Kombu's *names* applies to all keys."""
 
     def __init__(self, names: KombuNames = DEFAULT_NAMES) -> None:
         self.names = names

@@ -55,10 +55,6 @@ Replies: TypeAlias = list[tuple[ScriptedMessage, Any]]
 def push_messages(channel: Any, batch: Batch) -> Replies:
     """Append messages to their lists in a single pipeline, or on a cluster in some for each key prefix.
 
-    Args:
-        channel: A channel of Kombu's Redis transport.
-        batch: The messages.
-
     Raises:
         OperationalError: The connection failed. Some messages may have been written.
     """

@@ -40,13 +40,7 @@ IDLE_TIMEOUT = 2
 
 
 class SlotContext(SharedState):
-    """What the slots of one process need.
-
-    Args:
-        config: The worker to which the process belongs.
-        connection: The Kombu connection whose Redis server has the queues.
-        settings: The worker's validated settings.
-    """
+    """What the slots of one process need."""
 
     def __init__(self, config: WorkerConfig, connection: Connection, settings: Settings) -> None:
         """Attach to the worker's shared files, and set up its broker without connecting."""
@@ -202,7 +196,6 @@ class WorkerContext(SlotContext):
         """
 
         def run_until_stopped() -> None:
-            """Call the function periodically, logging its errors, until the worker has stopped."""
             # Eventlet lets only one greenlet wait for a descriptor.
             dormancy_ended = os.dup(self.dormancy.ended.reader)
             while not self.table.worker.stopped:

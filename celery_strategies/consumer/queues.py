@@ -21,10 +21,7 @@ def resolve_queues(
 ) -> dict[QueueSpec, QueueOptions]:
     """Return the options of each queue, ordered by rank. Queues of equal rank keep their order.
 
-    Args:
-        queues: The queues to consume.
-        settings: The worker's settings.
-        priority_steps: The priorities for which the Kombu channel has lists.
+    *priority_steps* are the priorities for which the Kombu channel has lists.
     """
     resolved = {}
     for queue in sorted(queues, key=lambda queue: settings.ranks.get(queue.name, math.inf)):

@@ -114,7 +114,6 @@ def record_events(request: Request) -> list[str]:
     send_event = request.send_event
 
     def record_and_send(event_type: str, /, **fields: object) -> None:
-        """Note the type, and let the request send the event."""
         types.append(event_type)
         send_event(event_type, **fields)
 

@@ -79,14 +79,7 @@ def to_protocol_2(message: Message) -> tuple[Any, Any, bool, bool]:
 
 
 class DetachedJob:
-    """A Celery request outside any slot. The request's ack or reject is recorded here and not sent to Redis.
-
-    Args:
-        app: The Celery app, which must know the task.
-        hostname: The worker's node name.
-        envelope: The job's message.
-        event_dispatcher: Sends the request's events.
-    """
+    """A Celery request outside any slot. The request's ack or reject is recorded here and not sent to Redis."""
 
     def __init__(
         self,

@@ -16,9 +16,6 @@ class WakeupPipe:
 
     A notification is one byte. Only one thread of a process polls the pipe, so a thousand greenlets do not all wake for
     one byte. On Linux the kernel wakes only one of several processes. Each process needs an instance of its own.
-
-    Args:
-        fds: The read and write ends of the pipe.
     """
 
     def __init__(self, fds: tuple[int, int]) -> None:

@@ -41,7 +41,6 @@ def build_decorator(
         attach(holder)
 
     def decorate(target: Target) -> Target:
-        """Attach the declaration, and return the target."""
         if isinstance(target, Proxy):
             _pending.append((target, attach_and_check))
         elif _is_django_task(target):

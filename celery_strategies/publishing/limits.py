@@ -147,17 +147,9 @@ def get_job_limits(
     kwargs: Mapping[str, object],
     tenant: str | None = None,
 ) -> list[TaskLimit]:
-    """Return the task limits that a job must acquire before it starts.
+    """Return the limits that a job must acquire before it starts: the declared ones, and then Celery's ``rate_limit``.
 
-    Args:
-        task: The job's task.
-        configured: ``strategies_limits``, whose rules for tasks override the decorators.
-        args: The job's positional arguments, for ``key`` callables.
-        kwargs: The job's keyword arguments, for ``key`` callables.
-        tenant: The job's tenant, if it has one.
-
-    Returns:
-        The declared limits, followed by Celery's ``rate_limit`` if the task has one.
+    *configured* is ``strategies_limits``, whose rules for tasks override the decorators.
 
     Raises:
         LimitError: A ``key`` or ``cost`` callable raised, or returned an invalid value.

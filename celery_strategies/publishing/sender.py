@@ -40,11 +40,7 @@ if TYPE_CHECKING:
 
 
 def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:
-    """Return the task sender that an app should use.
-
-    Args:
-        app: The app that is about to publish its first task.
-        send: Celery's own sender.
+    """Return the task sender that an app should use in place of Celery's own, *send*.
 
     Returns:
         A ``StrategiesSender`` if the app has ``strategies_*`` settings. Without any, a sender that only

@@ -42,13 +42,7 @@ logger.addFilter(throttle)
 
 
 def log_unless_strict(settings: Settings, omitted: str, error: Exception) -> None:
-    """Log an error of a publish that can go on without some value. With ``strategies_strict``, raise it.
-
-    Args:
-        settings: The producer's settings.
-        omitted: The value that the job lacks, such as "tenant", for the log.
-        error: The reason.
-    """
+    """Log the error of a publish that can go on without a value, such as "tenant". If strict, raise it."""
     # A time limit belongs to the task that is publishing, which must see it.
     if settings.strict or isinstance(error, SoftTimeLimitExceeded):
         raise error
@@ -56,17 +50,7 @@ def log_unless_strict(settings: Settings, omitted: str, error: Exception) -> Non
 
 
 def load_producer_settings(conf: Mapping[str, object]) -> Settings:
-    """Load the settings, logging and ignoring invalid ones.
-
-    Args:
-        conf: The app's configuration.
-
-    Returns:
-        The valid settings.
-
-    Raises:
-        ImproperlyConfigured: A setting is invalid and ``strategies_strict`` is enabled.
-    """
+    """Load the settings. An invalid one is logged and ignored, or with ``strategies_strict`` raised."""
     settings, errors = read_settings(conf)
     for error in errors:
         if settings.strict:

@@ -79,9 +79,6 @@ class LimitRule(NamedTuple):
         """Return the maximum number of running jobs in a queue with so many slots, or None if there is none.
 
         A percentage is rounded down, but allows at least one job.
-
-        Args:
-            slots: The number of slots that serve the queue.
         """
         if self.percent is None:
             return self.concurrency

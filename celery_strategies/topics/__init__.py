@@ -208,9 +208,7 @@ class DeclareSubscriptions(bootsteps.StartStopStep):
 def matches_topic(pattern: str, topic: str) -> bool:
     """Return whether a pattern matches a topic. Kombu's matcher deviates from AMQP: its ``a.#`` does not match ``a``.
 
-    Args:
-        pattern: Dot-separated words, where ``*`` matches one word and ``#`` zero or more.
-        topic: Dot-separated words.
+    In a pattern, ``*`` matches one of the dot-separated words, and ``#`` zero or more.
     """
     words = topic.split(".")
     # Track every position in the topic that the pattern can have reached, to avoid backtracking.

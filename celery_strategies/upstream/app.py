@@ -126,7 +126,6 @@ def capture_messages(
     """
 
     def capture(queue: str, message: dict[str, object], **_: object) -> None:
-        """Add a serialized message to the collected ones of its priority list."""
         messages[queue, get_destination(channel, queue, message)[0]].append(dumps(message))
 
     with override_item(vars(channel), "_put", capture):

@@ -219,7 +219,6 @@ def call_after(
     method = getattr(consumer, method_name)
 
     def call_both(*args: object, **kwargs: object) -> object:
-        """Call the consumer's method, and then the function."""
         result = method(*args, **kwargs)
         function()
         return result

@@ -101,7 +101,6 @@ def _create_failing_pool_class(error: ImproperlyConfigured) -> type[BasePool]:
 
     class FailingPool(BasePool):
         def __init__(self, *_: object, **__: object) -> None:
-            """Log the configuration error, and raise SystemExit with status 1."""
             logger.critical("%s", error)
             raise SystemExit(1)
 

@@ -10,8 +10,4 @@ class Store(ReservationOperations, WorkerOperations, QueueOperations):
 
     Any method may raise ``ConnectionLost``, or ``ResponseError`` if Redis refuses the call. The scripts are safe to
     repeat after either error. A method that ends a reservation returns False if the reservation had already ended.
-
-    Args:
-        connection: The connection to use.
-        names: How Kombu names its keys.
     """
