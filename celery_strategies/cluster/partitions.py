@@ -47,6 +47,8 @@ class PartitionMap:
             raise invalid_setting(
                 "broker_transport_options['global_keyprefix']", self.base_prefix, rule
             )
+        #: The key of the set of all partitions that were ever mapped.
+        self._registry_key = f"{self.get_key_prefix(DEFAULT_PARTITION)}{KEY_ROOT}partitions"
 
     @property
     def names(self) -> list[str]:
@@ -79,11 +81,6 @@ class PartitionMap:
         """Return the partitions that only earlier mappings have named."""
         recorded = execute("SMEMBERS", self._registry_key)
         return sorted({name.decode() for name in recorded} - {*self.names})
-
-    @property
-    def _registry_key(self) -> str:
-        """The key of the set of all partitions that were ever mapped."""
-        return f"{self.get_key_prefix(DEFAULT_PARTITION)}{KEY_ROOT}partitions"
 
 
 #: Not the module's generator, which an application may seed, and whose state forked producers could share.

@@ -173,11 +173,9 @@ class Delivery:
             self.slot.pending_ack = self.reservation.tag
         else:
             tag, entry = self.reservation.tag, self.slot.state.stats_entry
-            has_started, max_deliveries = (
-                self.started_at is not None,
-                self.context.settings.max_deliveries,
-            )
-            write = partial(outcome.write, ending=Ending(tag, has_started, entry, max_deliveries))
+            max_deliveries = self.context.settings.max_deliveries
+            ending = Ending(tag, self.started_at is not None, entry, max_deliveries)
+            write = partial(outcome.write, ending=ending)
             self.slot.call_with_retry(write, has_started=outcome.is_after_run)
             if outcome.sets_timer:
                 self.slot.request_promotion()

@@ -75,12 +75,8 @@ def publish_batch(signatures: Sequence[Signature]) -> list[AsyncResult]:
             call.id: call.resolve_job_id(channel, reply)
             for call, reply in push_messages(channel, messages)
         }
-    return [
-        result
-        if ids.get(result.id, result.id) == result.id
-        else copy_result(result, ids[result.id])
-        for result in results
-    ]
+    others = {own: job_id for own, job_id in ids.items() if job_id != own}
+    return [copy_result(each, others[each.id]) if each.id in others else each for each in results]
 
 
 def copy_result(result: AsyncResult[Any], task_id: str) -> AsyncResult[Any]:

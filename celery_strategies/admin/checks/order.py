@@ -75,8 +75,6 @@ def _uses_priorities(app: Celery, snapshot: Snapshot) -> bool:
         or "priority_steps" in (app.conf.broker_transport_options or {})
         or any(getattr(task, "priority", None) for task in app.tasks.values())
         or any(
-            job_list.priority
-            for queue in snapshot.queues.values()
-            for job_list in (*queue.kombu_lists, *queue.subqueues)
+            job_list.priority for queue in snapshot.queues.values() for job_list in queue.job_lists
         )
     )
