@@ -42,7 +42,7 @@ class ScriptedMessage(Protocol):
     def get_arguments(self) -> Sequence[str]:
         """Return the arguments of the script."""
 
-    def resolve_job_id(self, app: Any, channel: Any, reply: Any) -> str:
+    def resolve_job_id(self, channel: Any, reply: Any) -> str:
         """Return the id of the job that stands for the call, given the reply of the script."""
 
 
@@ -54,10 +54,6 @@ Replies: TypeAlias = list[tuple[ScriptedMessage, Any]]
 
 def push_messages(channel: Any, batch: Batch) -> Replies:
     """Append messages to their lists in a single pipeline, or on a cluster in some for each key prefix.
-
-    Args:
-        channel: A channel of Kombu's Redis transport.
-        batch: The messages.
 
     Raises:
         OperationalError: The connection failed. Some messages may have been written.
