@@ -126,9 +126,18 @@ def test_busy_slots_make_room_for_a_sidecar_that_redis_refuses(
     app, broker, distant_url, start_worker, log
 ):
     publish(app, "work", 3000)
+    # A pool that is still growing would give up the connections that it is opening, and so make room by itself.
+    app.conf.broker_transport_options = {"max_connections": 10}
     worker = start_worker(pool="threads", slots=30, broker_url=distant_url, result_backend=None)
     table = worker.open_table()
-    wait_until(lambda: table.worker.heartbeat_at and count_connections(broker) >= 16, "growth")
+
+    def count_used_by_slots():
+        return sum(
+            each["cmd"] in ("fcall", "evalsha", "hdel") for each in broker.client.client_list()
+        )
+
+    # The sidecar and the main process run scripts too.
+    wait_until(lambda: table.worker.heartbeat_at and count_used_by_slots() >= 10, "growth")
     wait_until(lambda: len(log.read()) > 500, "the pool is at its limit")
     # The sidecar's own two places are not enough for it to come back.
     broker.client.config_set("maxclients", count_connections(broker) - 3)
