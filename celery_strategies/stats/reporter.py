@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterator
@@ -12,6 +13,8 @@ from celery_strategies.broker.store import Store
 from celery_strategies.ipc.shared import SharedState
 from celery_strategies.stats.models import Usage, UsageByTenant
 from celery_strategies.stats.store import find_queues_with_counts, send_report
+
+logger = logging.getLogger(__name__)
 
 #: Seconds between two reports of a busy worker. A machine that fails loses the usage since the last one.
 REPORT_INTERVAL = 1
@@ -63,6 +66,8 @@ class UsageReporter:
         list(self.run(store))
         while self._unconfirmed and time.monotonic() < deadline:
             list(self.run(store))
+        if queues := ", ".join(queue for _, queue, _ in self._unconfirmed):
+            logger.warning("The statistics of %s lack this worker's last seconds", queues)
 
     def _send(self, store: Store) -> Iterator[None]:
         """Send the unconfirmed reports in order, unless other workers keep writing first."""

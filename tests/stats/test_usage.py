@@ -352,7 +352,7 @@ def test_a_report_that_keeps_colliding_waits_for_the_next_turn_and_counts_once(w
 
 @pytest.mark.parametrize(("collisions", "starts"), [(10, 1), (10**9, 0)])
 def test_a_stopping_worker_repeats_a_report_that_collides_but_not_for_ever(
-    worker, send, read, monkeypatch, collisions, starts
+    worker, send, read, monkeypatch, caplog, collisions, starts
 ):
     attempts, send_report = itertools.count(), reporter.send_report
 
@@ -365,6 +365,7 @@ def test_a_stopping_worker_repeats_a_report_that_collides_but_not_for_ever(
     worker.step()
     worker.stop()
     assert read().usage.total.starts == starts
+    assert ("The statistics of jobs lack" in caplog.text) == (starts == 0)
 
 
 def test_an_idle_worker_dates_the_failures_of_jobs_that_never_start(
