@@ -140,9 +140,7 @@ def format_limit_name(limit_id: LimitId) -> str:
         return f"the delay of a job that resumes in {limit_id.queue}"
     if limit_id.scope == "retry":
         priority, _, tenant = str(limit_id.name).partition(":")
-        return (
-            f"the retry delay of {format_tenant(tenant)} in {limit_id.queue} (priority {priority})"
-        )
+        return f"the delay of a job of {format_tenant(tenant)} in {limit_id.queue} (priority {priority})"
     return " in ".join(filter(None, (limit_id.name, limit_id.queue)))
 
 
