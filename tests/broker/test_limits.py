@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, TaskLimit
+from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueSpec, TaskLimit
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
 
@@ -239,3 +239,18 @@ def test_celerys_rate_limit_forgets_a_queue_that_the_task_has_left(fleet: Fleet)
     fleet.client.hincrby(key, "workers_seen_at", -2 * 3_600_000)
     fleet.slot("other", worker="w1").start(hourly)
     assert fleet.client.hmget(key, "workers", "workers_queue") == [None, "other"]
+
+
+def test_a_throttled_job_can_starve_once_its_limit_has_room(clock, fleet: Fleet) -> None:
+    fleet.publish("a*2")
+    busy, slot = fleet.slot(), fleet.slot()
+    assert [busy.start(CRM), slot.start(CRM)] == ["a1", None]
+
+    def stall() -> int:
+        fleet.store.maintain_queues([QueueSpec("jobs")])
+        clock.advance(60)
+        return int(fleet.store.maintain_queues([QueueSpec("jobs")])["jobs"] // 60)
+
+    assert stall() == 0
+    busy.ack()
+    assert stall() == 1

@@ -108,7 +108,7 @@ class JobList(NamedTuple):
 
     @property
     def order_in_tenant(self) -> tuple[float, int]:
-        """A sort key for the lists of one tenant and priority, as ``select_subqueue`` in ``_dequeue.lua`` has them."""
+        """A sort key for the lists of one tenant and priority, as ``select_next`` in ``_subqueues.lua`` has them."""
         is_first = self.kind == "due" and not self.throttled_by
         return 0 if is_first else self.unblocked_at, (*SUBQUEUE_LISTS, "kombu").index(self.kind)
 

@@ -25,17 +25,6 @@ local function note_block()
   limits.unblock_changed()
 end
 
--- Return the subqueue with a tenant's next job. Due jobs go first, then jobs that a limit has unblocked, then the rest.
--- The second result is the tenant's first unblocked subqueue, if any. In an ordered sequence, unblocked jobs precede
--- due ones.
-local function select_subqueue(queue, priority, tenant, options)
-  local unblocked = call('ZRANGE', keys.unblocked(queue, priority, tenant), '0', '0')[1]
-  if not unblocked or subqueues.has_due(queue, priority, tenant) and not queues.keeps_order(options, tenant) then
-    return tenant, unblocked
-  end
-  return unblocked, unblocked
-end
-
 -- Return the states of limits by id if all have capacity. Otherwise return nil and the id of the first that has none.
 local function check_limits(queue, limit_ids, options)
   local states = {}
@@ -112,7 +101,7 @@ local function check_turn(turn, options, only_looks)
   local queue, priority, tenant = turn.queue, turn.priority, turn.tenant
   local subqueue, unblocked = turn.subqueue, turn.subqueue
   if not subqueue then
-    subqueue, unblocked = select_subqueue(queue, priority, tenant, options)
+    subqueue, unblocked = subqueues.select_next(queue, priority, tenant, options)
   end
   local _, throttled_by = ids.parse_subqueue(subqueue)
   local limit_ids = queues.get_tenant_limits(queue, tenant, options)

@@ -3,13 +3,14 @@ local fair_share = require('fair_share')
 local hooks = require('hooks')
 local jobs = require('jobs')
 local limits = require('limits')
+local queues = require('queues')
 local scheduled = require_lazily('scheduled')
 local subqueues = require_lazily('subqueues')
 
 local backlog = {}
 
 -- Return the message that a free slot would probably fetch next, or nil if the queue is empty, paused or at its limit.
--- `priorities` is a string of digits.
+-- The second result is the reference of its record, if it has one. `priorities` is a string of digits.
 function backlog.peek(queue, priorities)
   local lists = {}
   for priority in priorities:gmatch('%d') do
@@ -21,11 +22,12 @@ function backlog.peek(queue, priorities)
   end
   for priority in priorities:gmatch('%d') do
     local turn = fair_share.peek(queue, priority)
-    local ref = turn and call('ZRANGE', keys.jobs(queue, priority, turn.tenant), '0', '0')[1]
+    local subqueue = turn and subqueues.select_next(queue, priority, turn.tenant, queues.get_options(queue) or {})
+    local ref = subqueue and call('ZRANGE', keys.jobs(queue, priority, subqueue), '0', '0')[1]
     local message = ref and call('HGET', keys.messages, ref)
     message = message or commands.call_list('LINDEX', keys.kombu_list(queue, priority), -1)
     if message then
-      return message
+      return message, ref
     end
   end
 end

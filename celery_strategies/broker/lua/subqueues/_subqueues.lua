@@ -103,6 +103,17 @@ function subqueues.has_due(queue, priority, subqueue)
   return call('ZCOUNT', keys.jobs(queue, priority, subqueue), '-inf', constants.DUE_BELOW) > 0
 end
 
+-- Return the subqueue with a tenant's next job. Due jobs go first, then jobs that a limit has unblocked, then the rest.
+-- The second result is the tenant's first unblocked subqueue, if any. In an ordered sequence, unblocked jobs precede
+-- due ones.
+function subqueues.select_next(queue, priority, tenant, options)
+  local unblocked = call('ZRANGE', keys.unblocked(queue, priority, tenant), '0', '0')[1]
+  if not unblocked or subqueues.has_due(queue, priority, tenant) and not queues.keeps_order(options, tenant) then
+    return tenant, unblocked
+  end
+  return unblocked, unblocked
+end
+
 -- Return the number of a tenant's jobs in all of its subqueues of a priority.
 function subqueues.count_tenant(queue, priority, tenant)
   local throttled = tonumber(call('HGET', keys.state(queue), throttled_jobs_field(priority, tenant))) or 0
