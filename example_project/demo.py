@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import saas
 from kombu import Connection
-from load import Fleet, build_day
+from load import NIGHTLY_AT, Fleet, build_day
 from processes import CELERY, TIMEOUT, run_program, run_worker
 
 from proj import tasks
@@ -146,9 +146,12 @@ def serve_dashboard(port: int) -> None:
     web = ("-A", "saas", "strategies", "web", "--port", str(port))
     with run_program(*CELERY, *web, ready="http://"), Fleet() as fleet:
         fleet.deploy()
-        print(f"\nDashboard: http://127.0.0.1:{port}/ (Ctrl-C stops everything)")
+        print(f"Dashboard: http://127.0.0.1:{port}/ (Ctrl-C stops everything)")
+        print("Acme, Bolt and Coil flood the workers. Compare their waits with those of the shops.")
+        # Without the quiet night, so that a visitor nearly always finds a flood.
+        requests = [each for each in build_day() if each.at < NIGHTLY_AT]
         for day in itertools.count():
             # So that there are jobs in every state.
             saas.send_email.delay("shop-1", "failed", 0, "ann.example.com")
             saas.send_email.apply_async(["shop-2", "scheduled", 0], countdown=600)
-            fleet.run_day(build_day(), deploy=day == 0)
+            fleet.run_day(requests, deploy=day == 1)

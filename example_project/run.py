@@ -21,7 +21,7 @@ def main() -> None:
     """Install the dependencies, start Redis and run the demonstrations."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
-        "--dashboard", action="store_true", help="keep running under load, and serve the dashboard"
+        "--dashboard", action="store_true", help="flood three workers, and serve the dashboard"
     )
     parser.add_argument(
         "--cluster",
@@ -50,7 +50,7 @@ def main() -> None:
 
         if options.cluster:
             demo.show_cluster(cluster)
-        else:
+        elif not options.dashboard:
             demo.show_strategies()
             demo.show_priorities()
             demo.show_fair_share()

@@ -45,6 +45,8 @@ else:
         return Tenant(customer, *PLANS[CUSTOMERS[customer]]) if customer else None
 
     setup(app, tenant=get_tenant)
+    # For the dashboard: list finished jobs, and accept that the example's Redis keeps nothing on disk.
+    app.conf.update(strategies_keep_succeeded=200, strategies_silenced_checks=["persistence"])
     use_quota = limit(
         name="tokens",
         rate=f"{TOKENS_PER_SECOND}/s",

@@ -28,12 +28,21 @@ def read_documented_output(page: str) -> str:
     return re.search(pattern, (ROOT / page).read_text())[1]
 
 
-def is_on_overview(port: int, pattern: str) -> bool:
-    with urlopen(f"http://127.0.0.1:{port}/") as response:
+def is_on_page(port: int, path: str, pattern: str) -> bool:
+    with urlopen(f"http://127.0.0.1:{port}/{path}") as response:
         return bool(re.search(pattern, get_text(response.read().decode())))
 
 
-def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(tmp_path):
+def test_example_matches_the_readme():
+    output = subprocess.check_output([sys.executable, ROOT / "example_project/run.py"], text=True)
+    for page in ("README.md", "example_project/README.md"):
+        assert read_documented_output(page) in output
+    assert "refund A1 B1 A2 B2 A3" in output  # From the Kombu program.
+    scene = " ".join(re.findall(r"(?:old worker|after a deploy) +(.*)", output))
+    assert scene.replace("B ", "").split() == [f"A{page}" for page in range(1, 13)]
+
+
+def test_dashboard_shows_who_floods_and_who_does_not_wait_until_interrupted(tmp_path):
     port, log = free_port(), tmp_path / "output"
     command = [sys.executable, ROOT / "example_project/run.py", "--dashboard", f"--port={port}"]
     with log.open("w") as output, subprocess.Popen(command, stdout=output) as example:
@@ -44,18 +53,14 @@ def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(t
                 timeout=math.inf,
                 interval=0.1,
             )
-            for page in ("README.md", "example_project/README.md"):
-                assert read_documented_output(page) in log.read_text()
-            assert "refund A1 B1 A2 B2 A3" in log.read_text()  # From the Kombu program.
-            scene = " ".join(re.findall(r"(?:old worker|after a deploy) +(.*)", log.read_text()))
-            assert scene.replace("B ", "").split() == [f"A{page}" for page in range(1, 13)]
-            for pattern in (
-                "Scheduled [1-9]",
-                "Throttled [1-9]",
-                "Failed [1-9]",
-                "Bolt uses up the limit tokens",
+            # A row of the overview has a tenant's mean slots, p95 wait, slots, backlog and wait.
+            row = r"\S+ \S+ m?s \d+"
+            for path, pattern in (
+                ("", rf"Bolt {row} [1-9]\d .* shop-\d+ {row} 0 0.0 s"),
+                ("", "Bolt uses up the limit tokens"),
+                ("jobs", "Scheduled [1-9].* Throttled [1-9].* Failed [1-9].* Succeeded [1-9]"),
             ):
-                wait_until(partial(is_on_overview, port, pattern), pattern, 60, interval=0.5)
+                wait_until(partial(is_on_page, port, path, pattern), pattern, 60, interval=0.5)
         finally:
             example.send_signal(signal.SIGTERM)
             print(log.read_text())  # Shown only if the test fails.
