@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from urllib.parse import quote
 
+import pytest
+
 from celery_strategies.admin import Client
 from celery_strategies.broker.models import INDEFINITELY, QueueSpec
 from celery_strategies.broker.models.ids import Target
@@ -158,14 +160,32 @@ def test_outages_of_redis_and_of_the_dashboard_are_shown(
     page.wait_for_text("This page is out of date.* Waiting 1")
 
 
-def test_problems_come_first_on_a_phone(page, send_for_tenants):
-    send_for_tenants({"acme": 1})
+@pytest.fixture
+def phone(page):
+    """The page on a screen of 390 by 800 pixels."""
     screen = {"width": 390, "height": 800, "deviceScaleFactor": 1, "mobile": True}
     page.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
-    try:
-        page.open()
-        names = ("attention", "sharing", "figures", "busiest", "charts")
-        tops = [page.browser.find_element("id", name).location["y"] for name in names]
-        assert tops == sorted(set(tops))
-    finally:
-        page.browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
+    yield page
+    page.browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
+
+
+def test_problems_come_first_on_a_phone(phone, send_for_tenants):
+    send_for_tenants({"acme": 1})
+    phone.open()
+    names = ("attention", "sharing", "figures", "busiest", "charts")
+    tops = [phone.browser.find_element("id", name).location["y"] for name in names]
+    assert tops == sorted(set(tops))
+
+
+def test_rare_filters_are_hidden_until_they_are_asked_for_or_in_use(phone, send):
+    def count_fields() -> int:
+        fields = phone.browser.find_elements("css selector", "#filter label")
+        return sum(field.is_displayed() for field in fields)
+
+    send("a")
+    phone.open("jobs")
+    assert count_fields() == 4
+    phone.click("More filters", selector="summary")
+    phone.fill("older_than", "1h\n")
+    phone.wait_for_text("No job matches")
+    assert count_fields() == 10

@@ -40,7 +40,7 @@ def test_the_first_overview_names_the_heavy_tenant_and_the_remedy(crowd, client)
     text = client.read()
     assert "acme holds 3 of 4 slots in jobs, while bolt has waited 5.0 s" in text
     assert "celery -A proj strategies limit --queue jobs --tenant acme --to 50%" in text
-    assert re.search(r"acme - - 3 .* bolt - - 1 5.0 s Needs attention", text)
+    assert re.search(r"acme - - 3 0 .* bolt - - 1 1 5.0 s Needs attention", text)
     [url] = re.findall(r'hx-get="./(control\?action=limit.*?)"', client.get("").text)
     assert 'value="50%"' in client.get(html.unescape(url)).text
 
