@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+import warnings
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import wraps
@@ -60,6 +61,12 @@ class TenantBlock:
                 _entries.set((*entries[:index], *kept))
                 self._bind_commit_callbacks(entry, kept[0] if kept else None)
                 return
+        if error_type is not GeneratorExit:
+            message = (
+                "This tenant() block ends in another context than it began in, so jobs may have missed their tenant. "
+                "If it is in a dependency of FastAPI, make that dependency `async def`"
+            )
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
 
     def _bind_commit_callbacks(self, entry: _Entry, following: _Entry | None) -> None:
         """Make the waiting ``on_commit`` callbacks run in this block, if they were added between two entries."""

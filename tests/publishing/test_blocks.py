@@ -11,7 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 from celery import chain, chord, group
+from fastapi import Depends, FastAPI
 from greenlet import greenlet
+from httpx import ASGITransport, AsyncClient
 
 from celery_strategies import (
     NO_TENANT,
@@ -302,3 +304,15 @@ def test_a_job_whose_tenant_is_unresolved_does_not_report_its_parents(app, note,
     parent.delay()
     make_worker().drain()
     assert seen == {"child": None}
+
+
+def test_a_block_in_a_plain_dependency_of_fastapi_warns_that_it_covers_nothing():
+    def use_tenant():
+        with tenant("acme"):
+            yield
+
+    api = FastAPI(dependencies=[Depends(use_tenant)])
+    api.get("/")(current_tenant)
+    client = AsyncClient(transport=ASGITransport(api))
+    with pytest.warns(RuntimeWarning, match="make that dependency `async def`"):
+        assert asyncio.run(client.get("http://api/")).json() is None
