@@ -166,7 +166,7 @@ class Totals(Bucket):
 
     def add(self, report: UsageByTenant) -> None:
         """Count a report."""
-        if self.created_at is None:
+        if self.created_at is None or report.start < self.created_at:
             self.created_at = report.start
         decay = 0.5 ** (max(0, report.end - self.updated_at) / HALF_LIFE)
         self.scores = {name: decay * score for name, score in self.scores.items()}

@@ -177,6 +177,12 @@ def test_a_day_with_100_000_tenants_takes_bounded_memory_and_names_last_nights_w
     assert "whale" not in stored.get_period(7200).tenants
 
 
+def test_the_history_begins_with_the_first_job_and_not_with_its_end(stored, clock):
+    stored.fail_job("acme")
+    stored.send(build_report({"acme": 5}, length=5))
+    assert stored.get_period(300).seconds == pytest.approx(5)
+
+
 def test_a_late_report_is_spread_over_the_time_that_it_covers(stored, clock):
     clock.advance(65 - clock.time() % 60)
     stored.send(build_report({"acme": 2 * 180}, length=180))
