@@ -10,6 +10,7 @@ import pytest
 import celery_strategies
 from celery_strategies import features
 from celery_strategies.broker.scripts import PATHS, read_source
+from tests.support.waiting import wait_until
 from tests.support.worker import ROOT
 
 PACKAGE = ROOT / "celery_strategies"
@@ -45,3 +46,34 @@ def test_the_path_of_a_job_rarely_names_unique_or_resumable_jobs():
     )
     lines = [line for path in scripts + modules for line in path.read_text().splitlines()]
     assert len(named := list(filter(words.search, lines))) <= 20, named
+
+
+READING_PROJECT = """
+import os, sys
+from celery_strategies import checkpointed, limit, setup, unique
+from tests.support.project import app, write
+
+def report_file(event, arguments):
+    if event == "open" and "/celery_strategies/" in str(arguments[0]):
+        write(f"read {arguments[0]}")
+
+os.register_at_fork(after_in_child=lambda: sys.addaudithook(report_file))
+setup(app)
+
+@app.task(name="export", resumable=True)
+@unique()
+@limit(to=1)
+def export():
+    for _ in checkpointed(range(2)):
+        app.send_task("again", ("retried", 1))
+"""
+
+
+def test_a_prefork_child_reads_no_file_of_the_package(app, start_worker, send, log, tmp_path):
+    """A deploy may have replaced or removed the files by the time that a child is started."""
+    (tmp_path / "reading.py").write_text(READING_PROJECT)
+    start_worker("jobs", "--max-tasks-per-child=1", project="reading")
+    send("bad", "jobs", "fail", tenant="acme")
+    app.send_task("export")
+    wait_until(lambda: log.read().count("retried") == 4)
+    assert set(log.read()) == {"bad", "retried"}

@@ -46,6 +46,9 @@ def install_pool(worker: WorkController, settings: Settings) -> None:
         ImproperlyConfigured: The worker cannot run with these settings, tasks or queues, or on this broker.
     """
     validate_platform()
+    # Now, because a deploy may have replaced the package's files by the time that a child is forked.
+    for seam in features.SEAMS:
+        features.load(seam)
     settings = add_default_ranks(worker.app, settings)
     validate_tasks(worker.app, settings)
     validate_strategy(worker.app.amqp.queues.consume_from.values(), settings)
