@@ -42,6 +42,7 @@ def load_settings(
     ranks: Iterable[str] = (),
     consumer_priority: int | None = None,
     partition: str | None = None,
+    default_ranks: Mapping[str, int] | None = None,
 ) -> Settings:
     """Validate a configuration and apply the worker's command-line overrides.
 
@@ -51,6 +52,7 @@ def load_settings(
         ranks: The values of ``--rank``, each in the form ``"QUEUE=N"``.
         consumer_priority: The value of ``--consumer-priority``.
         partition: The value of ``--partition``.
+        default_ranks: The ranks of queues to which neither the configuration nor ``--rank`` gives one.
 
     Returns:
         The settings, with import paths resolved to callables.
@@ -58,10 +60,11 @@ def load_settings(
     Raises:
         ImproperlyConfigured: A setting or an override is invalid. Only the first is reported.
     """
-    settings, errors = read_settings(conf, has_ranks=bool(ranks))
+    settings, errors = read_settings(conf, has_ranks=bool(ranks or default_ranks))
     if errors:
         raise errors[0]
-    overrides: dict[str, Any] = {"ranks": {**settings.ranks, **dict(map(_parse_rank, ranks))}}
+    merged = {**(default_ranks or {}), **settings.ranks, **dict(map(_parse_rank, ranks))}
+    overrides: dict[str, Any] = {"ranks": merged}
     if strategy is not None:
         overrides["strategy"] = VALIDATORS["strategy"]("--strategy", strategy)
     if consumer_priority is not None:
@@ -79,7 +82,7 @@ def read_settings(
 
     Args:
         conf: ``app.conf`` or any other mapping.
-        has_ranks: Whether the command line gives ranks.
+        has_ranks: Whether ranks come from elsewhere, such as the command line.
 
     Returns:
         The valid settings, and an error for each setting that was ignored because it is invalid,

@@ -33,9 +33,9 @@ from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import load_settings
 from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
 from celery_strategies.sidecar.main import Sidecar
-from celery_strategies.worker.boot import add_default_ranks
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
 from celery_strategies.worker.queue_declarer import QueueDeclarer
+from celery_strategies.worker.selection import get_default_ranks
 
 
 class ContextWithoutSidecar(WorkerContext):
@@ -103,10 +103,8 @@ class InProcessWorker:
         cleanup.enter_context(override_app(app))
         #: Broadcast jobs arrive when the test calls its ``drain_events``.
         self.connection = connection = cleanup.enter_context(app.connection_for_read())
-        settings = place_worker(
-            load_settings(app.conf), connection, [app.amqp.queues[name] for name in queues]
-        )
-        settings = add_default_ranks(app, settings)
+        settings = load_settings(app.conf, default_ranks=get_default_ranks(app))
+        settings = place_worker(settings, connection, [app.amqp.queues[name] for name in queues])
         self.context = context = ContextWithoutSidecar(
             connection,
             settings,

@@ -49,7 +49,6 @@ def install_pool(worker: WorkController, settings: Settings) -> None:
     # Now, because a deploy may have replaced the package's files by the time that a child is forked.
     for seam in features.SEAMS:
         features.load(seam)
-    settings = add_default_ranks(worker.app, settings)
     validate_tasks(worker.app, settings)
     validate_strategy(worker.app.amqp.queues.consume_from.values(), settings)
     _validate_redis(worker.app, settings)
@@ -78,13 +77,6 @@ def install_pool(worker: WorkController, settings: Settings) -> None:
         worker.autoscaler_cls = BacklogAutoscaler.extending(symbol_by_name(worker.autoscaler_cls))
     if hasattr(worker, "wait_for_soft_shutdown"):  # From Celery 5.5 on.
         _stop_fetching_at_cold_shutdown(worker)
-
-
-def add_default_ranks(app: Celery, settings: Settings) -> Settings:
-    """Return the settings with the ranks that features give to queues without one."""
-    for get_ranks in features.load("queue_ranks"):
-        settings = replace(settings, ranks={**get_ranks(app), **settings.ranks})
-    return settings
 
 
 def _extend_banner(worker: WorkController, settings: Settings) -> None:

@@ -6,6 +6,7 @@ replace the function in a later receiver of ``worker_init``.
 
 from __future__ import annotations
 
+from collections import ChainMap
 from typing import Any
 
 from celery import Celery, bootsteps, concurrency, signals
@@ -35,6 +36,11 @@ class PriorityLevelsStep(bootsteps.StartStopStep):
         consume_priorities(consumer.task_consumer.channel, range(levels))
 
 
+def get_default_ranks(app: Celery) -> dict[str, int]:
+    """Return the ranks that features give to queues."""
+    return dict(ChainMap(*(get_ranks(app) for get_ranks in features.load("queue_ranks"))))
+
+
 def configure_worker(worker: WorkController) -> None:
     """Install our pool in a worker that asks for it, or prepare a stock worker for the app's messages.
 
@@ -48,6 +54,7 @@ def configure_worker(worker: WorkController) -> None:
             worker.options.get("strategies_rank") or (),
             worker.options.get("strategies_consumer_priority"),
             worker.options.get("strategies_partition"),
+            get_default_ranks(worker.app),
         )
         if _uses_strategies(worker, settings):
             from celery_strategies.worker.boot import install_pool

@@ -62,6 +62,18 @@ def test_workers_consume_handler_queues_by_rank(bus, start, log):
     assert log.wait(5) == [*events, "audit orders.new", "audit refunds"]
 
 
+@pytest.mark.parametrize(("ranks", "first"), [({}, "billing"), ({"mail": 0}, "mail")])
+def test_ranks_count_after_setup_and_the_setting_overrides_them(
+    app, bus, make_worker, log, ranks, first
+):
+    celery_strategies.setup(app)
+    app.conf.strategies_ranks = ranks
+    bus.publish("orders.new")
+    bus.publish("orders.new")
+    make_worker("").drain()
+    assert log.read()[:2] == [f"{first} orders.new"] * 2
+
+
 def test_retry_reruns_only_its_own_handler(bus, make_worker, log):
     bus.publish("orders.new", "retry")
     make_worker("").drain()
