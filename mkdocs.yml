@@ -56,6 +56,7 @@ nav:
       - Ordered jobs: guides/order.md
       - Unique and debounced jobs: guides/unique.md
       - Django: guides/django.md
+      - Recipes: guides/recipes.md
       - Testing: guides/testing.md
       - Pools and async tasks: guides/pools.md
       - Queue state in your code: guides/client.md

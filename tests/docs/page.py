@@ -40,7 +40,7 @@ BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
 COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n?|^(\^C)\n?", re.MULTILINE)
 #: Commands that run until they are stopped.
 SERVER_COMMAND = re.compile(
-    r"celery .*\b(worker|exporter|web)\b|\bconsume\.py\b|\bhttp\.server\b|^uvicorn |\brunserver\b"
+    r"celery .*\b(worker|exporter|web)\b|\bconsume\.py\b|\bhttp\.server\b|^uvicorn |^flask |\brunserver\b"
 )
 #: Commands that are safe to poll.
 READ_ONLY_COMMAND = re.compile(

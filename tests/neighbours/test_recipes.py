@@ -1,0 +1,60 @@
+"""The sections of docs/guides/recipes.md that need other libraries."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from tests.docs.page import PageRunner, parse_section
+from tests.neighbours.test_sentry import sentry  # noqa: F401  # A fixture.
+from tests.support.waiting import wait_until
+from tests.support.worker import ROOT, STARTUP_TIMEOUT
+
+GUIDE = ROOT / "docs" / "guides" / "recipes.md"
+
+
+@pytest.fixture
+def project(redis, tmp_path) -> Iterator[PageRunner]:
+    """The project of the section about logs, which the later ones extend."""
+    with closing(PageRunner(tmp_path, redis)) as runner:
+        runner.write(parse_section(GUIDE, "The tenant in logs")[0], GUIDE.name)
+        yield runner
+
+
+def test_each_error_in_sentry_has_the_tenant_of_its_own_job(project, sentry):  # noqa: F811
+    project.env["SENTRY_DSN"] = f"http://key@127.0.0.1:{sentry.server_port}/1"
+    project.run_page(GUIDE, blocks=parse_section(GUIDE, "The tenant in Sentry"))
+    project.run("celery -A proj worker -P strategies -c 1", "", "the worker")
+    tenants = ["acme", None, "bolt"]
+    project.run(f'python -c "import proj; list(map(proj.report.delay, {tenants}))"', "", "the jobs")
+    wait_until(lambda: len(sentry.errors) >= 3, "all errors have arrived")
+    tags = [(each["extra"]["celery-job"], each["tags"]) for each in sentry.errors]
+    assert len({tag["celery_task_id"] for _, tag in tags}) == 3
+    assert sorted(str(tag.get("tenant")) for _, tag in tags) == sorted(map(str, tenants))
+
+
+def test_a_second_redbeat_takes_over_when_the_first_is_killed(project, tmp_path):
+    project.run_page(GUIDE, blocks=parse_section(GUIDE, "A scheduler that survives a machine"))
+    first, second, worker = (tmp_path / name for name in ("first", "second", "worker"))
+
+    def start(command, log, line):
+        project.running.append(project.start(f"celery -A proj {command} -l INFO", log))
+        wait_until(lambda: line in log.read_text(), line, STARTUP_TIMEOUT)
+
+    def count_sent(log):
+        return log.read_text().count("Sending due task report")
+
+    start("beat", first, "Sending due task report")
+    start("beat", second, "beat: Starting")
+    sent = count_sent(first)
+    wait_until(lambda: count_sent(first) > sent, "the first goes on", 60)
+    assert count_sent(second) == 0
+    os.killpg(project.running[0].pid, signal.SIGKILL)
+    project.running.pop(0).wait()
+    start("worker -P strategies -c 1", worker, "[acme] Task proj.report")
+    wait_until(lambda: count_sent(second), "the second has taken over", 60)
+    wait_until(lambda: worker.read_text().count("[acme] Task proj.report") > count_sent(first))
