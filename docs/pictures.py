@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import subprocess
 import sys
 import time
 from contextlib import ExitStack, closing
@@ -28,7 +29,7 @@ if __name__ == "__main__":
 from celery import Celery  # noqa: E402
 
 from celery_strategies.admin import Actor, Client, JobSelector  # noqa: E402
-from tests.support.redis_server import RedisServer  # noqa: E402
+from tests.support.redis_server import RedisServer, free_port  # noqa: E402
 from tests.support.worker import Worker  # noqa: E402
 from tests.web.browser import DashboardPage, DashboardServer, start_browser  # noqa: E402
 
@@ -153,9 +154,27 @@ def take_pictures(page: DashboardPage, app: Celery, folder: Path, docs_only: boo
     print(*page.get_console_errors(), sep="\n")
 
 
+def take_picture_of_example(folder: Path) -> None:
+    """Save the overview of the example, in the middle of its third flood."""
+    port = free_port()
+    command = [sys.executable, ROOT / "example_project/run.py", "--dashboard", f"--port={port}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as example:
+        try:
+            example.stdout.readline()
+            with start_browser("--hide-scrollbars") as browser:
+                screen = {"width": 1280, "height": 516, "deviceScaleFactor": 1, "mobile": False}
+                browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
+                time.sleep(72)
+                browser.get(f"http://127.0.0.1:{port}/")
+                browser.save_screenshot(str(folder / "example.png"))
+        finally:
+            example.terminate()
+
+
 def main(folder: Path, docs_only: bool) -> None:
     """Generate load, then take the screenshots."""
     folder.mkdir(exist_ok=True)
+    take_picture_of_example(folder)
     with ExitStack() as stack:
         home = Path(stack.enter_context(TemporaryDirectory()))
         redis = stack.enter_context(closing(RedisServer(home, keep=True)))

@@ -125,7 +125,7 @@ def test_readme_links_are_absolute_on_the_package_index():
     address = "https://example.com/repo"
     text = make_links_absolute((ROOT / "README.md").read_text(), address, "1.2")
     assert text.count("](") == text.count("](https://") > 10
-    assert f"]({address}/raw/v1.2/docs/pictures/deployment.svg)" in text
+    assert f"]({address}/raw/v1.2/docs/pictures/example.png)" in text
     assert f"]({address}/blob/v1.2/docs/start/tutorial.md)" in text
 
 
