@@ -26,24 +26,51 @@ PUBLIC_NAMES = {
     "Setup and tenants": "setup Publication Tenant tenant current_tenant tenant_middleware publish",
     "Tasks": "limit limits_concurrency settle_cost Backoff unique debounce checkpointed checkpoint "
     "last_checkpoint lifespan fencing_token",
-    "Jobs and queues": "Client JobSelector JobState Backlog admin.Job",
+    "Jobs and queues": "Client JobSelector JobState Backlog",
     "Topics and consumers": "topics.EventBus StrategyConsumerMixin",
     "Testing": "testing.Worker testing.Attempt",
     "Exceptions": "StrategiesError ImproperlyConfigured FairShareError LimitError UniqueKeyError CheckpointError "
     "admin.JobNotFoundError JobInterrupted JobYielded JobCancelled",
 }
-#: What the client's other methods take and return. The page names only their attributes.
-CLIENT_VALUES = (
-    "JobFailure JobPage FailureGroup OperationResult CancelResult Change Retention Usage UsageByTenant "
-    "Explanation Actor AuditEntry"
-)
+#: The main values that the client takes and returns. The page names only their attributes.
+CLIENT_VALUES = "Job JobFailure JobPage OperationResult CancelResult Retention"
 #: Members that only the package itself or Kombu uses.
 INTERNAL_MEMBERS = re.compile(
-    r"\w+\._.*|Client\.store|Job\.has_expired|JobSelector\.\w+|StrategyConsumerMixin\.(?!run$)\w+"
+    r"\w+\._.*|Client\.store|Job\.(has_expired|stored)|JobSelector\.\w+|StrategyConsumerMixin\.(?!run$)\w+"
 )
 #: The introductions explain these once.
 COMMON_OPTIONS = ("--queue", "--tenant", "--task", "--json", "-n", "--force", "--dry-run")
 COMMON_PARAMETERS = ("dry_run:", "on_progress:", "task_id:")
+#: Parameters, errors and results that the signature or the first sentence makes plain.
+OBVIOUS = re.compile(
+    r"app: The Celery app.*|queue: The queue name\.|task_ids: The ids of the jobs\."
+    r"|(ImproperlyConfigured|ValueError): [^,]* (invalid|out of range)\."
+    r"|Returns: (A decorator|A context manager|The function, unchanged).*",
+)
+#: The page has only their first paragraph, because a guide, a command or another name has the rest.
+SUMMARIZED = re.compile(
+    r"limits_concurrency|EventBus\.(declare|unsubscribe)|StrategyConsumerMixin\.run"
+    r"|Client\.(?!(get_backlog|get_jobs?|get_position|cancel|set_limit)$)\w+"
+)
+#: The page only names their attributes, which the options of ``jobs`` or the testing guide explain.
+NAMES_ONLY = ("JobSelector", "Attempt")
+#: For these names, a link to the guide replaces the explanation between the summary and the parameters.
+GUIDES = {
+    "setup": "settings.md",
+    "tenant": "../guides/tenants.md",
+    "tenant_middleware": "../guides/django.md#take-the-tenant-from-the-request",
+    "settle_cost": "../guides/rate-limits.md#settle-the-real-cost",
+    "Backoff": "../guides/rate-limits.md#back-off-when-an-api-answers-429",
+    "unique": "../guides/unique.md",
+    "debounce": "../guides/unique.md#run-once-after-the-calls-stop",
+    "checkpointed": "../guides/long-jobs.md#what-you-can-loop-over",
+    "last_checkpoint": "../guides/long-jobs.md#guard-against-a-second-run",
+    "fencing_token": "../guides/order.md#fencing-tokens",
+    "Client.get_jobs": "../guides/client.md#find-rows-whose-job-is-gone",
+    "Client.cancel": "../operate/jobs.md#cancel-a-job",
+    "Worker.start": "../guides/testing.md#concurrency-limits",
+    "Worker": "../guides/testing.md",
+}
 
 
 def render_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -62,9 +89,12 @@ def render_docstring(text: str) -> Iterator[str]:
             yield "\n".join(
                 re.sub(r"^([^:]+):", rf"{prefix}`\1`:", item)
                 for item in items
-                if not item.startswith(COMMON_PARAMETERS)
+                if title == "Attributes"
+                or not (item.startswith(COMMON_PARAMETERS) or OBVIOUS.fullmatch(item))
             )
-        elif title not in ("Example", "Examples"):
+        elif title not in ("Example", "Examples") and not OBVIOUS.fullmatch(
+            " ".join(paragraph.split())
+        ):
             yield re.sub(r"\n(?!- ) *", " ", paragraph).strip()
 
 
@@ -78,9 +108,22 @@ def render_signature(name: str, function: ast.FunctionDef | ast.AsyncFunctionDef
     return f"**`{prefix}{name}({parameters})`**"
 
 
+def describe(name: str, node: ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) -> list[str]:
+    """Return the paragraphs of a docstring that other pages do not repeat."""
+    summary, *rest = render_docstring(ast.get_docstring(node))
+    if name in NAMES_ONLY:
+        names = ", ".join(re.findall(r"(?m)^- (`\w+`)", "\n".join(rest)))
+        errors = [each for each in rest if each.startswith("- Raises")]
+        return [summary, f"Attributes: {names}.", *errors]
+    if name in GUIDES:
+        rest = [each for each in rest if each.startswith(("- `", "- Raises", "Returns:"))]
+        return [f"{summary} [Read more]({GUIDES[name]}).", *rest]
+    return [summary] if SUMMARIZED.fullmatch(name) else [summary, *rest]
+
+
 def render_class(node: ast.ClassDef) -> Iterator[str]:
     """Yield a class's constructor, docstring, attributes and methods."""
-    docstring, attributes, methods = ast.get_docstring(node) or "", [], []
+    attributes, methods = [], []
     for member in node.body:
         match member:
             case ast.FunctionDef(name="__init__"):
@@ -88,20 +131,23 @@ def render_class(node: ast.ClassDef) -> Iterator[str]:
             case ast.FunctionDef(name=name) if not INTERNAL_MEMBERS.fullmatch(
                 f"{node.name}.{name}"
             ):
-                text = list(render_docstring(ast.get_docstring(member)))
+                text = describe(f"{node.name}.{name}", member)
                 if any("property" in ast.unparse(each) for each in member.decorator_list):
                     attributes.append(f"- `{name}`: {text[0]}")
                 else:
                     methods += [render_signature(f"{node.name}.{name}", member), *text]
             case ast.Assign(targets=[ast.Name(id=name)]) if name.isupper():
                 attributes.append(f"- `{name}`")
-    yield from (*render_docstring(docstring), "\n".join(attributes), *methods)
+    yield from (*describe(node.name, node), "\n".join(attributes), *methods)
 
 
 def describe_value(name: str) -> list[str]:
     value = resolve_name(f"celery_strategies.admin.{name}")
     properties = [key for key, member in vars(value).items() if isinstance(member, property)]
-    attributes = ", ".join(f"`{key}`" for key in (*inspect.get_annotations(value), *properties))
+    keys = (*inspect.get_annotations(value), *properties)
+    attributes = ", ".join(
+        f"`{key}`" for key in keys if not INTERNAL_MEMBERS.fullmatch(f"{name}.{key}")
+    )
     return [f"`admin.{name}`", next(render_docstring(inspect.getdoc(value))), attributes]
 
 
@@ -120,8 +166,8 @@ def render_python() -> Iterator[str]:
                 yield from render_class(node)
             else:
                 yield render_signature(name, node)
-                yield from render_docstring(ast.get_docstring(node))
-    yield from ("## Other values of the client", "Python's `help()` describes each attribute.")
+                yield from describe(name, node)
+    yield "## Other values of the client"
     yield render_table(
         ["Class", "Meaning", "Attributes"], map(describe_value, CLIENT_VALUES.split())
     )
@@ -154,8 +200,6 @@ def render_group(group: click.Group, prefix: str = "") -> Iterator[str]:
             yield f"**`{prefix}{name} {' '.join(usage)}`**"
         yield from render_docstring(inspect.cleandoc(command.help).replace("\b", ""))
         yield "\n".join(line for line in options[name] if line not in shared)
-        if example := (command.epilog or "").partition("Example: ")[2]:
-            yield f"Example: `{example}`"
         if isinstance(command, click.Group):
             yield from render_group(command, f"{name} ")
 

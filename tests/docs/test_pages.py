@@ -11,8 +11,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import click
 import pytest
 
+from celery_strategies.cli import strategies
+from celery_strategies.cli.jobs import jobs
 from tests.docs.page import PAGES, Block, PageRunner, extract_code, parse_blocks, parse_examples
 from tests.support.redis_cluster import RedisCluster
 from tests.support.worker import ROOT
@@ -65,16 +68,20 @@ def test_page_installs_all_that_its_examples_need(
     runner.run_page(page, blocks=blocks)
 
 
-def test_inline_and_reference_commands_run(app, start_worker, send, log, command):
+def test_inline_commands_and_the_examples_in_the_help_run(app, start_worker, send, log, command):
     """Server commands are covered by console blocks, and ``record`` by tests/cli."""
     app.conf.strategies_fair_share = True
     worker = start_worker("reports,exports,celery,trial")
     send("long", "reports", "work", 60, tenant="acme", task_id="TASK_ID")
     log.wait(1)
     example = re.compile(r"celery -A proj strategies (?!exporter|web|record)([^[]+)")
-    lines = {
-        found[1] for page in PAGES for found in map(example.fullmatch, extract_code(page)) if found
-    }
+    code = [line for page in PAGES for line in extract_code(page)]
+    context = click.Context(strategies)
+    for group in (strategies, jobs):
+        for name in group.list_commands(context):
+            epilog = group.get_command(context, name).epilog or ""
+            code.append(epilog.partition("Example: ")[2])
+    lines = {found[1] for found in map(example.fullmatch, code) if found}
     assert len(lines) > 10
     last = {line for line in lines if line.startswith("rollback")}
     for line in sorted(lines - last):
