@@ -42,7 +42,7 @@ SEAMS = {
 
 @cache
 def load(seam: str) -> tuple[Any, ...]:
-    """Import what a seam has. Each process thus loads only the parts of a feature that it uses."""
+    """Import what a seam has. A producer thus never loads what only workers use."""
     return tuple(
         resolve_name(f"celery_strategies.{path}" + ("" if ":" in path else ":"))
         for path in SEAMS[seam]

@@ -10,7 +10,7 @@ from typing import TextIO
 import click
 from click.core import ParameterSource
 
-from celery_strategies.admin import Client, simulate_strategy
+from celery_strategies.admin import Client, import_task_names, simulate_strategy
 from celery_strategies.admin.checks.doctor import Checker
 from celery_strategies.admin.formatting import format_count, format_duration, format_fraction
 from celery_strategies.admin.recording import record_jobs
@@ -29,7 +29,7 @@ from celery_strategies.cli.output import (
     show_progress,
 )
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.settings import Settings, load_settings
+from celery_strategies.settings import Settings, get_default_ranks, load_settings
 from celery_strategies.simulation.replay import compare_disciplines, read_log
 
 
@@ -118,7 +118,9 @@ def simulate(
     With --slots, FILE is a log from record, or any CSV file with the columns submit_s, tenant, run_s and optionally
     weight and queue. It is replayed as on stock Celery, and with fair share and the strategy.
     """
-    settings = load_settings(context.app.conf, strategy, ranks)
+    import_task_names(context.app)  # A task may rank its queue.
+    default_ranks = get_default_ranks(context.app)
+    settings = load_settings(context.app.conf, strategy, ranks, default_ranks=default_ranks)
     if slots is not None:
         if len(backlog) > 1:
             raise click.UsageError("--slots takes one file")

@@ -30,7 +30,14 @@ class _Entry(NamedTuple):
 _entries: ContextVar[tuple[_Entry, ...]] = ContextVar("tenant_blocks", default=())
 if hasattr(os, "register_at_fork"):
     # A process pool that forks on first use would otherwise keep its first caller's tenant for all others.
-    os.register_at_fork(after_in_child=lambda: _entries.set(()))
+    os.register_at_fork(after_in_child=lambda: _keep_only(()))
+
+
+def _keep_only(kept: tuple[_Entry, ...]) -> None:
+    """End all other entries of this context. Their ``with`` statements may end later."""
+    for entry in _entries.get():
+        entry.block.has_ended |= entry not in kept
+    _entries.set(kept)
 
 
 class TenantBlock:
@@ -46,6 +53,8 @@ class TenantBlock:
     def __init__(self, get_value: Callable[[], object], source: str) -> None:
         self.get_value = get_value
         self.source = source
+        #: Whether any use of the block has ended.
+        self.has_ended = False
 
     def __enter__(self) -> None:
         counts = {each.alias: len(each.run_on_commit) for each in _get_django_connections()}
@@ -58,10 +67,10 @@ class TenantBlock:
             if entry.block is self:
                 # Later blocks end with this one, unless they belong to the code that is closing a generator.
                 kept = entries[index + 1 :] if error_type is GeneratorExit else ()
-                _entries.set((*entries[:index], *kept))
+                _keep_only((*entries[:index], *kept))
                 self._bind_commit_callbacks(entry, kept[0] if kept else None)
                 return
-        if error_type is not GeneratorExit:
+        if error_type is not GeneratorExit and not self.has_ended:
             message = (
                 "This tenant() block ends in another context than it began in, so jobs may have missed their tenant. "
                 "If it is in a dependency of FastAPI, make that dependency `async def`"

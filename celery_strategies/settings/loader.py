@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import difflib
 import re
+from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from celery import Celery
+
+from celery_strategies import features
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.settings.models import Settings
 from celery_strategies.settings.validators import VALIDATORS
@@ -95,6 +99,11 @@ def read_settings(
         del values[name]
         errors.append(error)
     return Settings(**values), errors
+
+
+def get_default_ranks(app: Celery) -> dict[str, int]:
+    """Return the ranks that features give to queues. The app's tasks must have been imported."""
+    return dict(ChainMap(*(get_ranks(app) for get_ranks in features.load("queue_ranks"))))
 
 
 def find_configured(conf: Mapping[str, object]) -> set[str]:

@@ -30,12 +30,11 @@ from celery_strategies.execution.failures import get_private_tasks
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.runner import TaskConsumer, TaskRunner
 from celery_strategies.ipc.table import Phase
-from celery_strategies.settings import load_settings
+from celery_strategies.settings import get_default_ranks, load_settings
 from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
 from celery_strategies.sidecar.main import Sidecar
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
 from celery_strategies.worker.queue_declarer import QueueDeclarer
-from celery_strategies.worker.selection import get_default_ranks
 
 
 class ContextWithoutSidecar(WorkerContext):

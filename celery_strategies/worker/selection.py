@@ -6,7 +6,6 @@ replace the function in a later receiver of ``worker_init``.
 
 from __future__ import annotations
 
-from collections import ChainMap
 from typing import Any
 
 from celery import Celery, bootsteps, concurrency, signals
@@ -16,7 +15,7 @@ from celery.worker import WorkController
 
 from celery_strategies import features
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
-from celery_strategies.settings import POOLS, Settings, load_settings
+from celery_strategies.settings import POOLS, Settings, get_default_ranks, load_settings
 from celery_strategies.settings.models import DEFAULT_PARTITION
 from celery_strategies.upstream.app import consume_priorities
 from celery_strategies.worker.recorder import Recorder
@@ -34,11 +33,6 @@ class PriorityLevelsStep(bootsteps.StartStopStep):
     def start(self, consumer: Any) -> None:
         levels = _count_levels(consumer.app, load_settings(consumer.app.conf))
         consume_priorities(consumer.task_consumer.channel, range(levels))
-
-
-def get_default_ranks(app: Celery) -> dict[str, int]:
-    """Return the ranks that features give to queues."""
-    return dict(ChainMap(*(get_ranks(app) for get_ranks in features.load("queue_ranks"))))
 
 
 def configure_worker(worker: WorkController) -> None:

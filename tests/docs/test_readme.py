@@ -15,6 +15,15 @@ from tests.support.proxy import Proxy
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT
 
+LIMITED_PROJECT = """
+from celery_strategies import limit
+from tests.support.project import app, write
+
+@app.task(name="limited")
+@limit(rate="1/h")
+def limited():
+    write("limited")
+"""
 ASYNC_PROJECT = """
 from tests.support.project import app, write
 
@@ -103,13 +112,13 @@ def test_a_connection_that_drops_silently(redis, start_worker, send, log):
         assert log.wait(4, timeout=60)[2:] == ["ours1", "ours2"]
 
 
-def test_a_rate_limit_on_two_workers(app, start_worker, send, log, stock):
-    if stock:
-        app.conf.task_annotations = {"work": {"rate_limit": "1/h"}}
-    else:
-        app.conf.strategies_limits = {"tasks": {"work": {"rate": "1/h"}}}
-    workers = [start_worker(stock=stock, worker_prefetch_multiplier=1) for _ in range(2)]
-    send("a b c d e f")
+def test_a_rate_limit_on_two_workers(app, start_worker, log, tmp_path, stock):
+    (tmp_path / "proj.py").write_text(LIMITED_PROJECT)
+    app.conf.worker_prefetch_multiplier = 1
+    app.conf.task_default_rate_limit = "1/h" if stock else None
+    workers = [start_worker(stock=stock, project="proj") for _ in range(2)]
+    for _ in range(6):
+        app.send_task("limited")
     if stock:
         for worker in workers:
             worker.wait_for_line("] received", 2)
@@ -139,7 +148,7 @@ def test_a_retry_of_failed_jobs(start_worker, send, read_until_end, log, command
 
 
 def test_an_async_task(app, start_worker, read_until_end, tmp_path, stock):
-    (tmp_path / "async_project.py").write_text(ASYNC_PROJECT)
-    start_worker(stock=stock, project="async_project")
+    (tmp_path / "proj.py").write_text(ASYNC_PROJECT)
+    start_worker(stock=stock, project="proj")
     app.send_task("coroutine")
     assert read_until_end() == ([] if stock else ["coroutine"])

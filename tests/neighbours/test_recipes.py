@@ -30,11 +30,11 @@ def test_each_error_in_sentry_has_the_tenant_of_its_own_job(project, sentry):  #
     project.run_page(GUIDE, blocks=parse_section(GUIDE, "The tenant in Sentry"))
     project.run("celery -A proj worker -P strategies -c 1", "", "the worker")
     tenants = ["acme", None, "bolt"]
-    project.run(f'python -c "import proj; list(map(proj.report.delay, {tenants}))"', "", "the jobs")
+    code = f"for name in {tenants}: proj.report.apply_async([name], task_id=str(name))"
+    project.run(f'python -c "import proj\n{code}"', "", "the jobs")
     wait_until(lambda: len(sentry.errors) >= 3, "all errors have arrived")
-    tags = [(each["extra"]["celery-job"], each["tags"]) for each in sentry.errors]
-    assert len({tag["celery_task_id"] for _, tag in tags}) == 3
-    assert sorted(str(tag.get("tenant")) for _, tag in tags) == sorted(map(str, tenants))
+    tags = {each["tags"]["celery_task_id"]: each["tags"].get("tenant") for each in sentry.errors}
+    assert tags == {str(name): name for name in tenants}
 
 
 def test_a_second_redbeat_takes_over_when_the_first_is_killed(project, tmp_path):
@@ -42,17 +42,17 @@ def test_a_second_redbeat_takes_over_when_the_first_is_killed(project, tmp_path)
     first, second, worker = (tmp_path / name for name in ("first", "second", "worker"))
 
     def start(command, log, line):
-        project.running.append(project.start(f"celery -A proj {command} -l INFO", log))
+        project.running.append(project.start(f"celery -A proj {command} -l DEBUG", log))
         wait_until(lambda: line in log.read_text(), line, STARTUP_TIMEOUT)
 
     def count_sent(log):
         return log.read_text().count("Sending due task report")
 
     start("beat", first, "Sending due task report")
-    start("beat", second, "beat: Starting")
+    start("beat", second, "Acquiring lock")
     sent = count_sent(first)
     wait_until(lambda: count_sent(first) > sent, "the first goes on", 60)
-    assert count_sent(second) == 0
+    assert "Acquired lock" not in second.read_text()
     os.killpg(project.running[0].pid, signal.SIGKILL)
     project.running.pop(0).wait()
     start("worker -P strategies -c 1", worker, "[acme] Task proj.report")

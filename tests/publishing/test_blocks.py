@@ -316,3 +316,15 @@ def test_a_block_in_a_plain_dependency_of_fastapi_warns_that_it_covers_nothing()
     client = AsyncClient(transport=ASGITransport(api))
     with pytest.warns(RuntimeWarning, match="make that dependency `async def`"):
         assert asyncio.run(client.get("http://api/")).json() is None
+
+
+def test_a_generator_whose_block_has_ended_with_the_enclosing_one_does_not_warn(recwarn):
+    def generate():
+        with tenant("acme"):
+            yield
+
+    generator = generate()
+    with tenant("bolt"):
+        next(generator)
+    assert list(generator) == []
+    assert not recwarn

@@ -74,6 +74,10 @@ def test_ranks_count_after_setup_and_the_setting_overrides_them(
     assert log.read()[:2] == [f"{first} orders.new"] * 2
 
 
+def test_simulate_knows_the_ranks_of_handlers(bus, command):
+    assert command("simulate mail=1 billing=1").splitlines()[1].split()[3] == "billing"
+
+
 def test_retry_reruns_only_its_own_handler(bus, make_worker, log):
     bus.publish("orders.new", "retry")
     make_worker("").drain()

@@ -13,7 +13,7 @@ from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.models import is_broadcast_queue
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.checks.registry import Finding, register
-from celery_strategies.settings import Settings
+from celery_strategies.settings import Settings, get_default_ranks
 from celery_strategies.settings.loader import find_configured
 
 
@@ -27,8 +27,10 @@ def check_order(
         return
     configured = find_configured(app.conf)
     stock_order = (app.conf.broker_transport_options or {}).get("queue_order_strategy")
-    has_chosen = configured & {"strategy", "ranks"} or any(
-        worker.strategy != settings.strategy for worker in snapshot.workers
+    has_chosen = (
+        configured & {"strategy", "ranks"}
+        or get_default_ranks(app)
+        or any(worker.strategy != settings.strategy for worker in snapshot.workers)
     )
     if not has_chosen and stock_order != "priority":
         if stock_order == "sorted":
