@@ -90,6 +90,8 @@ def explain_outcome(app: Celery, task_id: str) -> Explanation:
             "it has finished and has no stored result, is a later step of a workflow, "
             "was never published, or went to another broker"
         )
+        if not (app.backend_cls or app.conf.result_backend):
+            cause += ". No result backend is configured: if your app has one, name the app with -A"
         raise JobNotFoundError(
             f"job {task_id} not found: {cause if report else 'the result backend cannot be read'}"
         )

@@ -310,3 +310,8 @@ def test_a_stopping_worker_is_no_consumer_and_allows_a_rollback(
     assert "Stock workers can now see all jobs" in command("rollback --queue jobs")
     fake_worker("new")
     assert reasons(job) == {"slots": "the job is next, and runs in the first free slot"}
+
+
+def test_a_missing_job_may_have_its_result_in_a_backend_that_is_not_configured(app, command):
+    app.conf.result_backend = None
+    assert "No result backend is configured" in command("explain no-such-id", exit_code=1)
