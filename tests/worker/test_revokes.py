@@ -12,7 +12,6 @@ from kombu.exceptions import OperationalError
 from celery_strategies import setup
 from celery_strategies.broker.store import Store
 from tests.support.records import get_records
-from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -98,6 +97,7 @@ def test_revokes_in_a_loop_open_no_connection(app, redis, get_revoked):
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_process_revokes_over_its_own_connection(app, redis, get_revoked):
     app.control.revoke("parent")
+    before = redis.client.info("stats")["total_connections_received"]
     if (pid := os.fork()) == 0:
         try:
             app.control.revoke("child")
@@ -105,11 +105,11 @@ def test_a_forked_process_revokes_over_its_own_connection(app, redis, get_revoke
             os._exit(0)
     os.waitpid(pid, 0)
     assert get_revoked() == ["child", "parent"]
-    # The child's connection has ended with it.
-    wait_until(
-        lambda: sum(each["cmd"].startswith("eval") for each in redis.client.client_list()) == 1
-    )
+    after = redis.client.info("stats")["total_connections_received"]
+    assert after > before
+    # The parent's connection has outlasted the child.
     app.control.revoke("again")
+    assert redis.client.info("stats")["total_connections_received"] == after
 
 
 def test_a_lost_connection_raises_the_error_of_a_broadcast(app, start_redis, monkeypatch):
