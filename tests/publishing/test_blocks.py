@@ -11,9 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from celery import chain, chord, group
-from fastapi import Depends, FastAPI
 from greenlet import greenlet
-from httpx import ASGITransport, AsyncClient
 
 from celery_strategies import (
     NO_TENANT,
@@ -306,16 +304,18 @@ def test_a_job_whose_tenant_is_unresolved_does_not_report_its_parents(app, note,
     assert seen == {"child": None}
 
 
-def test_a_block_in_a_plain_dependency_of_fastapi_warns_that_it_covers_nothing():
+def test_a_block_that_ends_in_another_context_warns():
+    """FastAPI runs each half of a plain dependency in a new copy of the context."""
+
     def use_tenant():
         with tenant("acme"):
             yield
 
-    api = FastAPI(dependencies=[Depends(use_tenant)])
-    api.get("/")(current_tenant)
-    client = AsyncClient(transport=ASGITransport(api))
+    dependency = use_tenant()
+    copy_context().run(next, dependency)
+    assert current_tenant() is None
     with pytest.warns(RuntimeWarning, match="make that dependency `async def`"):
-        assert asyncio.run(client.get("http://api/")).json() is None
+        copy_context().run(list, dependency)
 
 
 def test_a_generator_whose_block_has_ended_with_the_enclosing_one_does_not_warn(recwarn):
