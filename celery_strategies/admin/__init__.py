@@ -5,7 +5,6 @@ Its entry point is :class:`Client`, which returns typed values and prints nothin
 
 from celery_strategies.admin.checks.doctor import check_jobs, run_checks
 from celery_strategies.admin.client import Client
-from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.explain import Explanation, FetchStep, JobNotFoundError, Reason
 from celery_strategies.admin.models import (
     CancelResult,
@@ -66,7 +65,6 @@ __all__ = [
     "UsageCounters",
     "Worker",
     "check_jobs",
-    "import_task_names",
     "run_checks",
     "shorten_name",
     "simulate_strategy",
