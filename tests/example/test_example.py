@@ -9,7 +9,10 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
@@ -42,8 +45,10 @@ def test_example_matches_the_readme():
     assert scene.replace("B ", "").split() == [f"A{page}" for page in range(1, 13)]
 
 
-def test_dashboard_shows_who_floods_and_who_does_not_wait_until_interrupted(tmp_path):
-    port, log = free_port(), tmp_path / "output"
+@contextmanager
+def serve_dashboard(log: Path) -> Iterator[int]:
+    """Run the example with ``--dashboard``, and yield its port. At the end, check that it stops when interrupted."""
+    port = free_port()
     command = [sys.executable, ROOT / "example_project/run.py", "--dashboard", f"--port={port}"]
     with log.open("w") as output, subprocess.Popen(command, stdout=output) as example:
         try:
@@ -53,20 +58,31 @@ def test_dashboard_shows_who_floods_and_who_does_not_wait_until_interrupted(tmp_
                 timeout=math.inf,
                 interval=0.1,
             )
-            # A row of the overview has a tenant's mean slots, p95 wait, slots, backlog and wait.
-            row = r"\S+ \S+ m?s \d+"
-            for path, pattern in (
-                ("", rf"Bolt {row} [1-9]\d .* shop-\d+ {row} 0 0.0 s"),
-                ("", "Bolt uses up the limit tokens"),
-                ("jobs", "Scheduled [1-9].* Throttled [1-9].* Failed [1-9].* Succeeded [1-9]"),
-            ):
-                wait_until(partial(is_on_page, port, path, pattern), pattern, 60, interval=0.5)
+            yield port
         finally:
             example.send_signal(signal.SIGTERM)
             print(log.read_text())  # Shown only if the test fails.
     assert example.returncode == 0
     with pytest.raises(OSError, match="refused"):
         urlopen(f"http://127.0.0.1:{port}/")
+
+
+def test_dashboard_shows_who_floods_and_who_does_not_wait_until_interrupted(tmp_path):
+    with serve_dashboard(tmp_path / "output") as port:
+        # A row of the overview has a tenant's mean slots, p95 wait, slots, backlog and wait.
+        row = r"\S+ \S+ m?s \d+"
+        for path, pattern in (
+            ("", rf"Bolt {row} [1-9]\d .* shop-\d+ {row} 0 0.0 s"),
+            ("", "Bolt uses up the limit tokens"),
+            ("jobs", "Scheduled [1-9].* Throttled [1-9].* Failed [1-9].* Succeeded [1-9]"),
+        ):
+            wait_until(partial(is_on_page, port, path, pattern), pattern, 60, interval=0.5)
+
+
+def test_dashboard_shows_a_deploy_that_replaces_every_worker(tmp_path):
+    with serve_dashboard(tmp_path / "output") as port:
+        pattern = r"^(?!.*worker[123]@).*worker4@.*worker5@.*worker6@"
+        wait_until(partial(is_on_page, port, "workers", pattern), pattern, 180, interval=1)
 
 
 def test_example_runs_every_job_on_a_changing_cluster():

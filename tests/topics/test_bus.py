@@ -78,6 +78,10 @@ def test_simulate_knows_the_ranks_of_handlers(bus, command):
     assert command("simulate mail=1 billing=1").splitlines()[1].split()[3] == "billing"
 
 
+def test_doctor_takes_the_ranks_of_handlers_as_a_chosen_order(bus, command):
+    assert "stock order" not in command("doctor")
+
+
 def test_retry_reruns_only_its_own_handler(bus, make_worker, log):
     bus.publish("orders.new", "retry")
     make_worker("").drain()
