@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import sys
 import threading
 from contextvars import copy_context
 from types import SimpleNamespace
@@ -133,7 +134,9 @@ def test_threads_and_greenlets_have_their_own_blocks():
         thread.start()
         thread.join()
         greenlet(run).switch()
-        assert (found, current_tenant()) == ([None, None], "acme")
+        # On free-threaded Python, a thread begins with a copy of the context.
+        inherited = "acme" if getattr(sys.flags, "thread_inherit_context", False) else None
+        assert (found, current_tenant()) == ([inherited, None], "acme")
 
 
 def test_coroutines_have_their_own_blocks_and_publish_uses_them(add, broker):
