@@ -58,6 +58,7 @@ def assert_no_dearer(before, after):
     assert dearer == {}
 
 
+@pytest.mark.slow
 def test_one_job_or_tenant_costs_no_more_beside_many_jobs_of_others(app, redis, add):
     client = Client(app)
 
@@ -99,6 +100,7 @@ def test_one_job_or_tenant_costs_no_more_beside_many_jobs_of_others(app, redis, 
     assert_no_dearer(few, measure_all("t5", "t6"))
 
 
+@pytest.mark.slow
 def test_a_page_costs_no_more_beside_four_times_the_tenants(app, redis, fill):  # noqa: F811
     client, costs = Client(app), []
     for tenants in (users(0, 4000), users(4000, 16_000)):

@@ -53,6 +53,7 @@ def measure(redis, call):
     return info["total_commands_processed"] - scans, info["total_net_output_bytes"]
 
 
+@pytest.mark.slow
 def test_no_read_costs_more_beside_four_times_the_tenants(redis, app, fill, command, client):
     calls = {
         "status": lambda: command("status"),

@@ -15,6 +15,7 @@ def redis(start_redis):
     return start_redis("--maxmemory-policy", "noeviction", keep=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backlog", ["short", "plain", "unsorted", "sorted"])
 def test_a_cancel_makes_room_and_stores_every_result(
     app, redis, send, store, command, backlog, monkeypatch

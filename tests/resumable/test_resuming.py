@@ -495,7 +495,7 @@ def test_two_jobs_under_a_lock_never_interleave(
         "jobs cancel a -f",
         "jobs delete a -f",
         "jobs delete --queue jobs -f",
-        "rollback --queue jobs",
+        pytest.param("rollback --queue jobs", marks=pytest.mark.slow),  # It waits for heartbeats.
     ],
 )
 def test_the_lock_of_a_job_that_has_yielded_ends_with_the_job(locked, make_worker, command, line):

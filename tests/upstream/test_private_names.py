@@ -11,6 +11,8 @@ import re
 from functools import cache
 from importlib import import_module
 
+import pytest
+
 from celery_strategies import upstream
 from tests.support.worker import ROOT
 
@@ -83,6 +85,7 @@ def test_no_string_names_a_private_attribute_of_another_project():
     assert found == []
 
 
+@pytest.mark.slow
 def test_only_the_listed_subclasses_inherit_private_names_and_all_of_those_exist():
     found = {}
     for module, tree in read_modules():
