@@ -19,6 +19,8 @@ def test_a_revoke_that_arrives_while_a_job_returns_to_kombus_list_is_kept(
 
     def read_and_revoke(references):
         records = list(read_records(references))
+        # Only once: on Valkey, each write may reorder the record's fields, and so make the caller read it again.
+        monkeypatch.setattr(store, "read_records", read_records)
         store.revoke(["a1"], 60, 100)
         return records
 
