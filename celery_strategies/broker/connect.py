@@ -93,7 +93,7 @@ def validate_server(store: Store) -> None:
     """Check that one script can reach all keys, and that this release knows their layout.
 
     Raises:
-        ImproperlyConfigured: The URL's scheme does not match the kind of server, an option of a cluster is invalid,
+        ImproperlyConfigured: The URL's scheme or database does not match the server, an option of a cluster is invalid,
             redis-py is too old for Kombu, or a newer release has changed the layout.
         ConnectionLost: Redis is unreachable.
     """
@@ -104,6 +104,11 @@ def validate_server(store: Store) -> None:
             raise error.__cause__ from None
         if "not allowed in cluster mode" in str(error):  # The URL names a database.
             raise ImproperlyConfigured(IS_CLUSTER) from None
+        if "DB index is out of range" in str(error):  # Also from a cluster of Valkey 9.
+            raise ImproperlyConfigured(
+                "the server has no database with the number in broker_url. "
+                "Use 0, or redis-cluster:// if the server is a cluster"
+            ) from None
         if "requires redis-py" in str(error):
             hint = "Install a newer redis-py or, if your app does not allow that, an older Celery and Kombu"
             raise ImproperlyConfigured(f"Kombu's {error}. {hint}") from None
