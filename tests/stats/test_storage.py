@@ -18,6 +18,7 @@ from celery_strategies.stats.buckets import MAX_COUNTED_TENANTS, RESOLUTIONS, Bu
 from celery_strategies.stats.models import MAX_PERIOD, Stats, Usage, UsageByTenant
 from celery_strategies.stats.store import get_usage, send_report
 from tests.broker.fleet import FAIR, Fleet
+from tests.support.redis_server import IS_KVROCKS
 from tests.support.usage import report_usage, run_to_end
 
 TOTALS = "strategies:{jobs}:usage"
@@ -313,7 +314,7 @@ def test_many_queues_on_a_small_server_keep_totals_and_fewer_names(
         clock.advance(3500)
         seconds = {name: random.random() for name in draw_light_tenants(random, 20)}
         stored.send(build_report({**seconds, "whale": 100}))
-    assert stored.measure() < 12_000
+    assert IS_KVROCKS or stored.measure() < 12_000  # Kvrocks keeps its keys on disk.
     _, intervals = stored.read(MAX_PERIOD)
     assert sum(len(each.tenants) for each in intervals) < 24 * 15
     day = UsageByTenant.add_up(intervals)
