@@ -49,13 +49,15 @@ def test_the_path_of_a_job_rarely_names_unique_or_resumable_jobs():
 
 
 READING_PROJECT = """
-import os, sys
+import os, sys, traceback
 from celery_strategies import checkpointed, limit, setup, unique
 from tests.support.project import app, write
 
 def report_file(event, arguments):
     if event == "open" and "/celery_strategies/" in str(arguments[0]):
-        write(f"read {arguments[0]}")
+        callers = {frame.f_globals.get("__package__") for frame, _ in traceback.walk_stack(sys._getframe())}
+        if "coverage" not in callers:  # It reads the files that it measures.
+            write(f"read {arguments[0]}")
 
 os.register_at_fork(after_in_child=lambda: sys.addaudithook(report_file))
 setup(app)
