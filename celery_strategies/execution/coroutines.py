@@ -24,6 +24,7 @@ from celery import Task
 from celery.app.task import Context
 from celery.exceptions import Reject
 from celery.utils.log import get_logger
+from kombu.utils.compat import detect_environment
 
 from celery_strategies.errors import StrategiesError
 from celery_strategies.execution import django
@@ -296,6 +297,27 @@ def lifespan(function: Lifespan) -> Lifespan:
     return function
 
 
+class _GreenEventLoop(asyncio.SelectorEventLoop):
+    """An event loop whose thread is a greenlet of gevent or eventlet.
+
+    All greenlets see it as their running loop. So from Python 3.13 on, an executor's thread passes its result with
+    ``call_soon()``, which would not wake the loop, and ``asyncio.to_thread()`` would never return.
+    """
+
+    _own_thread: threading.Thread | None = None
+
+    def run_forever(self) -> None:
+        """Run the loop, and note in which thread."""
+        self._own_thread = threading.current_thread()
+        super().run_forever()
+
+    def call_soon(self, *args: Any, **options: Any) -> asyncio.Handle:
+        """Schedule a callback, and wake the loop if the caller is another thread."""
+        if threading.current_thread() is self._own_thread:
+            return super().call_soon(*args, **options)
+        return self.call_soon_threadsafe(*args, **options)
+
+
 class EventLoopThread:
     """The event loop of a process, which runs in a daemon thread inside the registered lifespans."""
 
@@ -318,7 +340,8 @@ class EventLoopThread:
         """Return the running event loop. The first call starts it, enters the lifespans and raises their errors."""
         with self._lock:
             if self._loop is None:
-                loop = asyncio.new_event_loop()
+                is_green = detect_environment() != "default"
+                loop = _GreenEventLoop() if is_green else asyncio.new_event_loop()
                 self._thread = threading.Thread(
                     target=loop.run_forever, name="Event loop", daemon=True
                 )

@@ -38,7 +38,7 @@ async def client() -> AsyncIterator[None]:
 @app.task(shared=False, bind=True, ignore_result=False)
 async def get_context(self: Task, x: int) -> dict[str, Any]:
     """Return the context that is visible inside a coroutine."""
-    await asyncio.sleep(0.01)
+    await asyncio.to_thread(time.sleep, 0.01)
     return {
         "double": 2 * x,
         "id": self.request.id,
