@@ -311,7 +311,7 @@ class _GreenEventLoop(asyncio.SelectorEventLoop):
         self._own_thread = threading.current_thread()
         super().run_forever()
 
-    def call_soon(self, *args: Any, **options: Any) -> asyncio.Handle:
+    def call_soon(self, *args: Any, **options: Any) -> asyncio.Handle:  # type: ignore[override]
         """Schedule a callback, and wake the loop if the caller is another thread."""
         if threading.current_thread() is self._own_thread:
             return super().call_soon(*args, **options)
