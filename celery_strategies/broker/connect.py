@@ -104,11 +104,6 @@ def validate_server(store: Store) -> None:
             raise error.__cause__ from None
         if "not allowed in cluster mode" in str(error):  # The URL names a database.
             raise ImproperlyConfigured(IS_CLUSTER) from None
-        if "DB index is out of range" in str(error):  # Also from a cluster of Valkey 9.
-            raise ImproperlyConfigured(
-                "the server has no database with the number in broker_url. "
-                "Use 0, or redis-cluster:// if the server is a cluster"
-            ) from None
         if "requires redis-py" in str(error):
             hint = "Install a newer redis-py or, if your app does not allow that, an older Celery and Kombu"
             raise ImproperlyConfigured(f"Kombu's {error}. {hint}") from None
@@ -312,8 +307,13 @@ def _open_bare_connection(server: Connection) -> AbstractConnection:
         # A server that is full or still loading, or that wants a password, says so only in a reply.
         raw.send_command("PING")
         raw.read_response()
-    except BaseException:
+    except BaseException as error:
         raw.disconnect()
+        if "DB index is out of range" in str(error):  # Also from a cluster of Valkey 9.
+            raise ImproperlyConfigured(
+                f"broker_url names database {options['db']}, which the server lacks. "
+                "Use 0, or redis-cluster:// if the server is a cluster"
+            ) from None
         raise
     finally:
         _close_sentinels(pool)

@@ -68,7 +68,7 @@ def test_a_database_of_a_cluster_is_refused(app, start_redis, start_worker, comm
 
 def test_a_database_that_the_server_lacks_is_refused(app, start_redis, start_worker, command):
     app.conf.broker_url = start_redis("--databases", "1").url.removesuffix("0") + "1"
-    assert_refused(start_worker, command, "has no database with the number in broker_url")
+    assert_refused(start_worker, command, "broker_url names database 1, which the server lacks")
 
 
 def test_a_sentinel_with_the_url_of_a_server_is_refused(
