@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
@@ -13,6 +14,8 @@ from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.operations.diagnostics import describe_foreign_key
 from celery_strategies.errors import StrategiesError, truncate_line
 from celery_strategies.partitions import PartitionStore, open_partitions
+
+logger = logging.getLogger(__name__)
 
 #: Seconds to wait for each reply from Redis.
 REPLY_TIMEOUT = 3
@@ -57,8 +60,9 @@ def describe_errors(app: Celery, store: PartitionStore) -> Iterator[None]:
 
 
 def import_task_names(app: Celery) -> set[str]:
-    """Return the names of an app's tasks, after importing as many of its task modules as possible."""
-    # The modules may need a worker's environment. Callers also ask the workers for their tasks.
-    with suppress(Exception):
+    """Return the names of an app's tasks, after importing its task modules. A failed import is logged."""
+    try:
         app.loader.import_default_modules()
+    except Exception as error:  # The modules may need a worker's environment.
+        logger.warning("Continuing without the tasks that cannot be imported: %r", error)
     return set(app.tasks)

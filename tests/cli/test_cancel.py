@@ -413,3 +413,15 @@ def test_a_stock_worker_does_not_run_a_revoked_job_after_a_rollback(
     assert command("rollback").startswith("2 jobs moved")
     start_worker(stock=True, pool="solo")
     assert log.wait(1) == ["c"]
+
+
+def test_a_failed_import_of_the_tasks_is_reported_once(
+    app, command, get_revoked, revoke, caplog, monkeypatch
+):
+    app.conf.imports = ["no_such_module"]
+    monkeypatch.setattr(cancel, "BATCH_SIZE", 1)
+    for task_id in "ab":
+        app.send_task("not.imported", task_id=task_id, queue="jobs")
+    command("jobs cancel a b --force")
+    assert get_revoked() == ["a", "b"]
+    assert sum("no_such_module" in message for message in caplog.messages) == 1

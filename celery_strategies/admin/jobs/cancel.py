@@ -50,6 +50,7 @@ class Cancellation:
         #: The jobs that were running when they were last seen.
         self._running: set[str] = set()
         self._removed = 0
+        self._has_imported = False
         #: The requests of removed jobs whose callers are told once Redis has room, and whether each has a result.
         self._unannounced: deque[tuple[Any, bool]] = deque()
 
@@ -113,8 +114,9 @@ class Cancellation:
 
     def _revoke(self, jobs: Sequence[Job]) -> None:
         """Revoke jobs in every partition, since a retry may go to another."""
-        if any(str(job.task) not in self._app.tasks for job in jobs):
+        if not self._has_imported and any(str(job.task) not in self._app.tasks for job in jobs):
             import_task_names(self._app)  # For their backends and signal receivers.
+            self._has_imported = True
         later = set()
         if self._selector.root_id:  # A job that runs to its end publishes the next steps.
             later = {each for job in jobs for each in find_later_steps(self._app, job)}
