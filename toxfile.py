@@ -43,7 +43,9 @@ class CondaForgeRunner(UvVenvRunner):
 
     def prepend_env_var_path(self) -> list[Path]:
         programs = [prefix / "bin" for prefix in self.get_prefixes().values()]
-        return [*super().prepend_env_var_path(), *programs]
+        # The others include the directory of tox and uv, which may have a redis-server of another version.
+        own, *others = super().prepend_env_var_path()
+        return [own, *programs, *others]
 
 
 @impl

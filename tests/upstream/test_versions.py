@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 import signal
 from functools import partial
 
@@ -100,3 +102,11 @@ def test_a_worker_survives_a_lost_connection_and_requeues_at_a_cold_shutdown(
     assert log.wait(2) == ["running", "next"]
     worker.end(signal.SIGQUIT)
     assert redis.client.llen("jobs") == 1
+
+
+def test_a_row_of_tox_runs_the_server_in_its_name(redis):
+    row = re.search(r"-(redis|valkey)(\d+)$", os.environ.get("TOX_ENV_NAME", ""))
+    if not row:
+        pytest.skip("run by the rows of tox")
+    server, digits = row.groups()
+    assert redis.client.info()[f"{server}_version"].split(".")[: len(digits)] == list(digits)
