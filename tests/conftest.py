@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import cache
@@ -16,7 +17,9 @@ from celery import Celery
 from celery.backends.redis import RedisBackend
 from click.testing import CliRunner
 from kombu import pools
+from redis import VERSION as REDIS_PY_VERSION
 from redis import Redis
+from redis.client import PubSub
 
 from celery_strategies import checks
 from celery_strategies.admin.checks import doctor
@@ -94,6 +97,21 @@ def ignore_persistence(monkeypatch: pytest.MonkeyPatch) -> None:
 def ignore_versions(monkeypatch: pytest.MonkeyPatch) -> None:
     """With the older packages of the tox matrix, every run of ``doctor`` would recommend upgrades."""
     monkeypatch.setattr(doctor, "check_versions", list)
+
+
+@pytest.fixture(autouse=(5, 3) <= REDIS_PY_VERSION[:2] < (6, 4))
+def reentrant_pubsub(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use the lock of later redis-py versions. See https://github.com/celery/celery/issues/10477.
+
+    If a test's ``AsyncResult`` is garbage-collected during a subscription, it unsubscribes under the same lock.
+    """
+    initialize = PubSub.__init__
+
+    def replace_lock(self: PubSub, *args: Any, **options: Any) -> None:
+        initialize(self, *args, **options)
+        vars(self)["_lock"] = threading.RLock()
+
+    monkeypatch.setattr(PubSub, "__init__", replace_lock)
 
 
 @pytest.fixture(autouse=IS_KVROCKS)
