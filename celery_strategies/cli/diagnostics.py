@@ -12,7 +12,6 @@ from click.core import ParameterSource
 
 from celery_strategies.admin import Client, simulate_strategy
 from celery_strategies.admin.checks.doctor import Checker
-from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.formatting import format_count, format_duration, format_fraction
 from celery_strategies.admin.recording import record_jobs
 from celery_strategies.cli.options import (
@@ -119,7 +118,10 @@ def simulate(
     With --slots, FILE is a log from record, or any CSV file with the columns submit_s, tenant, run_s and optionally
     weight and queue. It is replayed as on stock Celery, and with fair share and the strategy.
     """
-    import_task_names(context.app)  # Tasks may declare ranks.
+    try:
+        context.app.loader.import_default_modules()
+    except Exception as error:  # The user's modules may need a worker's environment.
+        print_line(f"Note: ranks that tasks declare may be missing: {error!r}", err=True)
     default_ranks = get_default_ranks(context.app)
     settings = load_settings(context.app.conf, strategy, ranks, default_ranks=default_ranks)
     if slots is not None:

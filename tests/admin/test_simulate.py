@@ -37,11 +37,12 @@ def test_ranks_and_strategy_default_to_the_settings(command, app):
     assert "1       3       2  emails" in command("simulate alerts=2 emails=3")
 
 
-def test_a_failed_import_is_named_since_its_tasks_may_have_ranks(command, app, caplog):
+def test_a_failed_import_is_named_since_its_tasks_may_have_ranks(command, app):
     app.conf.imports = ["no_such_module"]
-    assert "alerts" in command("simulate alerts=1")
-    [warning] = caplog.messages
-    assert "no_such_module" in warning
+    note, _, fetch = command("simulate alerts=1").splitlines()
+    assert note.startswith("Note: ranks that tasks declare may be missing")
+    assert "no_such_module" in note
+    assert "alerts" in fetch
 
 
 def test_a_malformed_backlog_is_rejected(command):
