@@ -8,21 +8,68 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import Any
 
 from celery import Celery
-from greenlet import getcurrent, greenlet
+from celery.worker import state
+from celery.worker.request import Request
+from greenlet import GreenletExit, getcurrent, greenlet
 
+from celery_strategies.execution.delivery import TaskDelivery, Trace, TraceResult
 from celery_strategies.testing import in_process
 from celery_strategies.testing.clock import Clock
+from celery_strategies.worker.pools.threads import CancellableDelivery
 from tests.support.waiting import suspend_job
+
+
+class TerminableDelivery(CancellableDelivery):
+    """A job that ends with its greenlet, as in the gevent pool."""
+
+    def cancel(self) -> None:
+        """Leave the job to :meth:`InProcessWorker.control`, which ends it after the command."""
+
+    def execute(self, trace: Trace) -> TraceResult | None:
+        try:
+            return trace()
+        except GreenletExit:
+            return None
 
 
 class InProcessWorker(in_process.InProcessWorker):
     """A worker whose slots can run jobs at the same time."""
 
-    def __init__(self, app: Celery, queues: Sequence[str] = (), slots: int = 1) -> None:
+    def __init__(
+        self, app: Celery, queues: Sequence[str] = (), slots: int = 1, can_terminate: bool = False
+    ) -> None:
         self._jobs: dict[int, greenlet] = {}
-        super().__init__(app, queues, slots)
+        self._terminated_slots: set[int] = set()
+        super().__init__(app, queues, slots, TerminableDelivery if can_terminate else TaskDelivery)
+        if can_terminate:
+            self._consumer.pool.terminate_job = self._terminate_job
+
+    @property
+    def requests(self) -> dict[int, Request]:
+        """The requests of the sleeping jobs, by slot."""
+        return {slot: self.slots[slot].delivery.request for slot in self._jobs}
+
+    def _terminate_job(self, pid: int, signum: int) -> None:
+        for slot in self._jobs:
+            if (delivery := self.slots[slot].delivery).pid == pid:
+                delivery.cancelled_by = "revoke"
+                self._terminated_slots.add(slot)
+
+    def control(self, command: str, **arguments: object) -> Any:
+        """Also end the jobs that the command has terminated."""
+        reply = super().control(command, **arguments)
+        while self._terminated_slots:
+            slot = self._terminated_slots.pop()
+            self._jobs.pop(slot).throw()
+            self.ack(slot)
+        return reply
+
+    def ack(self, slot: int = 0) -> None:
+        """Let an idle slot ack its previous job, without fetching another."""
+        self.slots[slot].slot.fetch((), "priority")
 
     @property
     def busy_slots(self) -> list[int]:
@@ -86,6 +133,8 @@ class InProcessWorker(in_process.InProcessWorker):
 
     def die(self) -> None:
         """Vanish without a word to Redis, as when the machine fails. Running jobs stay reserved."""
+        for request in self.requests.values():
+            state.task_ready(request)
         self.slots = []
         self._forget_revokes()
 

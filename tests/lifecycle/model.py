@@ -1,0 +1,232 @@
+"""What ``docs/operate/lifecycle.md`` says, as a model that knows nothing of keys, records or scripts.
+
+The model does not choose the next job, since ``tests/broker/model.py`` covers the order. It is told what the worker has
+done, and checks that the worker was allowed to, and has left nothing undone.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+SLOTS = 3
+#: The countdown of a scheduled job or a retry, in seconds.
+DELAY = 3600
+
+State = Literal["pending", "running", "failed", "succeeded"]
+
+
+@dataclass(eq=False)
+class Job:
+    """A job. It is ``pending`` if it is waiting, scheduled, throttled or paused."""
+
+    #: Unlike the id, this is unique. It is also the job's first argument.
+    number: int
+    id: str
+    task: str
+    tenant: str | None
+    queue: str
+    state: State = "pending"
+    published_at: float = 0
+    due_at: float = 0
+    next_step: Job | None = None
+    is_retry: bool = False
+    #: For a job that is still there, or not yet: it runs, has failed, is a later step, or no worker has seen it.
+    is_cancelled: bool = False
+    is_superseded: bool = False
+    holds_unique_key: bool = False
+
+    @property
+    def is_due(self) -> bool:
+        return self.due_at <= time.time()
+
+
+class Model:
+    """The jobs that a user can see, and what Celery says about them."""
+
+    def __init__(self, *, has_groups: bool) -> None:
+        self.has_groups = has_groups
+        self.jobs: list[Job] = []
+        self.has_worker = False
+        #: The ids that were revoked while the worker has been running.
+        self.remembered_ids: set[str] = set()
+        #: Pairs such as ``("tenant", "acme")``.
+        self.pauses: set[tuple[str, str]] = set()
+        #: How many jobs of the task ``limited`` may run at once.
+        self.concurrency = 1
+        #: The cancelled jobs for which ``task_revoked`` has yet to be sent.
+        self.unannounced: list[Job] = []
+        #: The other signals that must be sent in this step, with the number of their job.
+        self.signals = Counter[tuple[str, int]]()
+        #: The states that Celery may report for each id.
+        self.results = defaultdict[str, set[str]](lambda: {"PENDING"})
+
+    def select(self, conditions: Mapping[str, Any], *states: State) -> list[Job]:
+        """Return the jobs in some states, by default in any, that match the arguments of a ``JobSelector``."""
+        return [
+            job
+            for job in self.jobs
+            if (not states or job.state in states)
+            and job.id in conditions.get("ids", [job.id])
+            and conditions.get("tenant") in (None, job.tenant)
+            and conditions.get("task") in (None, job.task)
+            and conditions.get("queue") in (None, job.queue)
+        ]
+
+    def find_newest(self, conditions: Mapping[str, Any]) -> list[Job]:
+        """Return the job that speaks for an id, or several that a command has published at the same time."""
+        jobs = self.select(conditions, "pending", "running") or [
+            job
+            for job in self.select(conditions)
+            if not (job.state == "failed" and job.is_superseded)
+        ]
+        newest = max((job.published_at for job in jobs), default=None)
+        return [job for job in jobs if job.published_at == newest]
+
+    def store_result(self, job: Job, state: str) -> None:
+        """Celery keeps one result for each id, and never replaces a success."""
+        if self.results[job.id] != {"SUCCESS"}:
+            self.results[job.id] = {state}
+
+    # What users do
+
+    def publish(self, job: Job, countdown: float = 0) -> None:
+        job.state = "pending"
+        job.published_at = time.time()
+        job.due_at = time.time() + countdown
+        job.is_superseded = False
+        if job not in self.jobs:
+            self.jobs.append(job)
+
+    def find_unique_job(self, tenant: str | None) -> Job | None:
+        """Return the job that would absorb a call of the unique task."""
+        holders = (job for job in self.jobs if job.holds_unique_key and job.tenant == tenant)
+        return next(holders, None)
+
+    def mark_cancelled(self, job: Job) -> None:
+        job.is_cancelled = True
+        job.holds_unique_key = False
+
+    def end_as_cancelled(self, job: Job) -> None:
+        self.mark_cancelled(job)
+        self.jobs.remove(job)
+        self.unannounced.append(job)
+
+    def revoke(self, task_id: str) -> None:
+        """Mark what was published under an id so far. The caller ends the pending jobs."""
+        for job in self.select({"ids": [task_id]}, "pending", "running", "failed"):
+            self.mark_cancelled(job)
+        for job in self.jobs:
+            if job.next_step and job.next_step.id == task_id:
+                self.mark_cancelled(job.next_step)
+        if self.has_worker:
+            self.remembered_ids.add(task_id)
+            # Whether the command itself stores this depends on Celery's version.
+            self.results[task_id].add("REVOKED")
+
+    # What workers do
+
+    def end_run(self, job: Job, ending: str) -> None:
+        """Apply one of the project's ``ENDINGS`` to a running job, or ``crash`` for the death of its worker."""
+        if job.is_cancelled and ending != "return":
+            self.end_as_cancelled(job)
+        elif ending in ("return", "checkpoint"):
+            self._succeed(job)
+        elif ending == "retry":
+            self.publish(job, DELAY)
+            job.is_retry = True
+            self.store_result(job, "RETRY")
+            self.signals["task_retry", job.number] += 1
+        elif ending == "ignore":
+            self.jobs.remove(job)
+        elif ending == "requeue" or (ending == "crash" and job.task == "durable"):
+            job.state = "pending"
+        else:
+            self._fail(job)
+
+    def _succeed(self, job: Job) -> None:
+        job.state = "succeeded"
+        job.holds_unique_key = False
+        self.store_result(job, "SUCCESS")
+        self.signals["task_success", job.number] += 1
+        for other in self.select({"ids": [job.id], "task": job.task, "tenant": job.tenant}):
+            other.is_superseded |= other.published_at < job.published_at
+        if job.next_step and job.is_cancelled:
+            self.store_result(job.next_step, "REVOKED")
+        elif job.next_step:
+            self.publish(job.next_step)
+        job.next_step = None
+        job.is_cancelled = False
+
+    def _fail(self, job: Job) -> None:
+        job.state = "failed"
+        job.holds_unique_key = False
+        self.signals["task_failure", job.number] += 1
+        self.store_result(job, "FAILURE")
+        if job.next_step:
+            self.store_result(job.next_step, "FAILURE")
+
+    def observe(self, signal: str, number: int) -> None:
+        """Check a signal that Celery has sent."""
+        known = {job.number: job for job in self.jobs + self.unannounced}
+        if signal == "task_prerun":
+            assert number in known, f"job {number} has started, although it has ended"
+            self._start(known[number])
+        elif signal == "task_revoked":
+            assert number in known, f"job {number} was revoked, although it has ended"
+            self._announce(known[number])
+        else:
+            assert self.signals[signal, number] > 0, f"unexpected {signal} for job {number}"
+            self.signals[signal, number] -= 1
+
+    def _start(self, job: Job) -> None:
+        assert not self._is_doomed(job), f"{job} has started, although it is cancelled"
+        assert job.state == "pending", f"{job} has started again"
+        assert not self._must_wait(job), f"{job} has started too early"
+        job.state = "running"
+
+    def _announce(self, job: Job) -> None:
+        if job in self.unannounced:
+            self.unannounced.remove(job)
+        else:
+            assert job.state == "pending", f"{job} was revoked"
+            assert self._is_doomed(job), f"{job} was dropped, although nobody has cancelled it"
+            self.jobs.remove(job)
+        self.store_result(job, "REVOKED")
+        if job.next_step and job.is_cancelled:
+            self.store_result(job.next_step, "REVOKED")
+
+    def _is_doomed(self, job: Job) -> bool:
+        return job.is_cancelled or job.id in self.remembered_ids
+
+    def _get_group(self, job: Job, state: State) -> list[Job]:
+        conditions = {"tenant": job.tenant, "queue": job.queue}
+        return self.select(conditions, state) if self.has_groups else []
+
+    def is_paused(self, job: Job) -> bool:
+        return any(getattr(job, field) == name for field, name in self.pauses)
+
+    def _must_wait(self, job: Job) -> bool:
+        is_limited = len(self.select({"task": "limited"}, "running")) >= self.concurrency
+        return (
+            not job.is_due
+            or self.is_paused(job)
+            or (job.task == "limited" and is_limited)
+            or bool(self._get_group(job, "running"))
+        )
+
+    def check_nothing_is_left(self) -> None:
+        """Check that a worker with a free slot has done all that it can."""
+        if not self.has_worker or len(self.select({}, "running")) == SLOTS:
+            return
+        assert not +self.signals, f"not sent: {+self.signals}"
+        assert not self.unannounced, f"task_revoked was not sent for {self.unannounced}"
+        for job in self.select({}, "pending"):
+            # A job with a countdown joins its group only when it is due. A retry blocks the group.
+            group = [
+                other for other in self._get_group(job, "pending") if other.is_due or other.is_retry
+            ]
+            assert any(map(self._must_wait, [job, *group])), f"{job} has not started"
