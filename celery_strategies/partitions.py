@@ -11,7 +11,7 @@ from celery import Celery
 from kombu import Connection
 
 from celery_strategies.broker.connect import REPLY_TIMEOUT, get_cluster_transport
-from celery_strategies.broker.models import LimitId, is_broadcast_queue
+from celery_strategies.broker.models import LimitId, QueueSpec, is_broadcast_queue
 from celery_strategies.broker.operations.store import OperatorStore, open_store
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import invalid_setting
@@ -70,8 +70,8 @@ class Partitions:
     def validate_override(self, app: Celery, limit: LimitId, rule: LimitRule) -> None:
         """Raise ImproperlyConfigured if an operator's rule for a limit would apply separately in several partitions."""
 
-    def copy_revokes(self, task_ids: Sequence[str]) -> None:
-        """Store revokes in all but the own and the default partition. The others may have the jobs and no worker."""
+    def copy_revokes(self, task_ids: Sequence[str], queues: Sequence[QueueSpec]) -> None:
+        """Store revokes in all partitions but the own one. The others may have the jobs and no worker."""
 
     def close(self) -> None:
         """Disconnect all stores. Their next calls reconnect."""

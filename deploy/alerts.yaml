@@ -61,7 +61,7 @@ groups:
       - alert: CeleryHighFailureRate
         expr: >
           sum by (task) (rate(celery_strategies_attempts_total{outcome="failed"}[10m]))
-          / sum by (task) (rate(celery_strategies_attempts_total{outcome=~"succeeded|expected|failed"}[10m])) > 0.1
+          / sum by (task) (rate(celery_strategies_attempts_total{outcome=~"succeeded|ignored|expected|failed"}[10m])) > 0.1
         for: 10m
         annotations:
           summary: "{{ $value | humanizePercentage }} of the jobs of {{ $labels.task }} fail."
@@ -69,7 +69,7 @@ groups:
       - alert: CeleryTaskOnlyRetries
         expr: >
           sum by (task) (increase(celery_strategies_attempts_total{outcome="retried", task!="celery.chord_unlock"}[30m])) > 3
-          unless sum by (task) (increase(celery_strategies_attempts_total{outcome=~"succeeded|expected|failed"}[30m])) > 0
+          unless sum by (task) (increase(celery_strategies_attempts_total{outcome=~"succeeded|ignored|expected|failed"}[30m])) > 0
         for: 10m
         annotations:
           summary: "{{ $labels.task }} keeps being retried, and none of its jobs ends."

@@ -201,6 +201,9 @@ class Client:
         A job that workers have seen is found by its id at once, in any backlog. For any other id, the call reads the
         messages in Kombu's lists. Those are few in a queue with tenants, but in any other queue they are the backlog.
 
+        If several jobs have one id, you get the newest that has not ended, or else the newest that has. A failed job
+        does not count once a later job with the same id, task and tenant has succeeded.
+
         Args:
             task_ids: The ids of the jobs.
             timeout: In seconds.
@@ -219,12 +222,12 @@ class Client:
     def _find_jobs(
         self, selector: JobSelector, timeout: float, *, thorough: bool
     ) -> dict[str, Job]:
-        """Return one job for each id of a selector that has any, preferring one that has not finished."""
-        found, deadline = dict[str, Job](), time.monotonic() + timeout
-        for job in Search(self.app, self.store, selector, timeout, thorough=thorough):
-            found.setdefault(job.id, job)
-            if len(found) == len(selector.ids or ()):
-                break
+        """Return the newest job for each id of a selector that has any, preferring one that has not finished."""
+        deadline = time.monotonic() + timeout
+        search = Search(self.app, self.store, selector, timeout, thorough=thorough)
+        candidates = search.locate(selector.ids or (), find_all=False)
+        candidates.sort(key=lambda job: (not job.finished_at, job.sent_at or 0, job.since or 0))
+        found = {job.id: job for job in candidates if not job.is_superseded}
         jobs = add_custom_states(self.app, list(found.values()), deadline - time.monotonic())
         return {job.id: job for job in jobs}
 
@@ -262,6 +265,7 @@ class Client:
         task_id: str,
         *,
         queue: str | None = None,
+        tenant: str | None = None,
         timeout: float = math.inf,
         snapshot: Snapshot | None = None,
     ) -> Explanation:
@@ -270,6 +274,7 @@ class Client:
         Args:
             task_id: The id of the job.
             queue: Search only this queue.
+            tenant: Explain the job of this tenant, if several tenants use the id.
             timeout: Seconds after which to raise TimeoutError.
             snapshot: A recent one, which saves taking another.
 
@@ -278,6 +283,7 @@ class Client:
         """
         selector = JobSelector(ids=[task_id])
         selector = selector.replace(queue=queue) if queue else selector
+        selector = selector.replace(tenant=tenant) if tenant else selector
         for job in self._find_jobs(selector, timeout, thorough=timeout == math.inf).values():
             if not snapshot or any(each.unlisted for each in snapshot.queues.values()):
                 snapshot = self.get_snapshot(tenant=job.tenant)
@@ -347,7 +353,8 @@ class Client:
         """Move failed jobs to the back of their queues, each for one more attempt under the same id.
 
         Covers only the jobs that had failed when the call began. Skips those that a worker would discard as revoked
-        or expired, a worker's copies of broadcast jobs, and jobs that were kept without their arguments.
+        or expired, a worker's copies of broadcast jobs, and jobs that were kept without their arguments. If a later job
+        with the same id, task and tenant has succeeded, a job is retried only if the selector names its id.
 
         A chord that still waits for other members then waits for the job too. Otherwise, the result has a warning.
 
@@ -367,6 +374,8 @@ class Client:
         def retry(job: Job) -> Edit | str:
             if job.is_revoked or job.has_expired(now):
                 return "revoked" if job.is_revoked else "expired"
+            if job.is_superseded and not selector.ids:
+                return "a later job with the same id has succeeded"
             if is_broadcast_queue(job.queue):
                 return "broadcast"
             if job.stored.record and job.stored.record.fields["failure"].get("redacted"):
@@ -460,9 +469,10 @@ class Client:
         def move(job: Job) -> Edit | str:
             if not self.store.partitions.get(job.partition).is_mapped(to):
                 return f"in another partition than {to}"
-            raw = job.stored.record.render(for_kombu=True) if job.stored.record else job.stored.raw
+            if job.is_revoked:
+                return "revoked"
             priority = steps[max(0, bisect_right(steps, job.priority or 0) - 1)]
-            return Edit(job.stored, rewrite_message(raw, queue=to), to, priority)
+            return Edit(job.stored, rewrite_message(job.stored.raw, queue=to), to, priority)
 
         return operation.run(move, dry_run, on_progress, applies_to_all=not self.store.partition)
 
@@ -478,7 +488,11 @@ class Client:
         """Cancel jobs. They end as `REVOKED`, and the chords of which they are members fail.
 
         A waiting job is removed, and `task_revoked` is sent here. A running job stops at its next `checkpoint()`, and
-        runs to its end if it has none. Unlike Celery's `revoke`, this needs neither a worker nor remote control.
+        runs to its end if it has none. It then counts as succeeded if it returns, and otherwise as cancelled. Either
+        way, it does not retry, and the later steps of its workflow do not run.
+
+        Unlike Celery's `revoke`, this needs neither a worker nor remote control, and affects only the selected jobs.
+        You can publish another job with the same id at once.
 
         Args:
             selector: The jobs to cancel. Finished jobs are not considered, and those of task protocol 1 are skipped.
@@ -486,13 +500,13 @@ class Client:
                 for that. A prefork process that still runs its job then gets SIGKILL. This needs remote control, and a
                 pool other than `threads` and `solo`.
             dry_run: Count the jobs, and change none.
-            on_progress: Called now and then with the number of jobs removed so far.
+            on_progress: Called now and then with the number of jobs cancelled so far.
 
         Raises:
             StrategiesError: Only finished jobs are selected.
         """
-        operation = self._begin("cancel", selector, UNFINISHED_STATES, terminate=terminate or None)
-        return Cancellation(operation, terminate=terminate).run(dry_run, on_progress)
+        cancellation = Cancellation(self.app, self.store, self.actor, selector, terminate)
+        return cancellation.cancel(dry_run, on_progress)
 
     @_connected
     def delete(

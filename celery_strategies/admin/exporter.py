@@ -61,7 +61,7 @@ METRICS = {
         "1 if the priority strategy has kept a queue waiting for a minute.", ("queue",)
     ),
     "attempts_total": Metric(
-        "Attempts that have ended, by outcome: succeeded, expected (in throws), failed, retried or backoff.",
+        "Attempts that have ended, by outcome: succeeded, ignored, expected (in throws), failed, retried or backoff.",
         ("queue", "task", "outcome"),
         CounterMetricFamily,
     ),

@@ -13,6 +13,7 @@ from celery_strategies.broker.constants import (
     CHECKPOINT_PROPERTY,
     CRASHES_PROPERTY,
     DUE_AT_PROPERTY,
+    FIRST_SENT_AT_PROPERTY,
     LAST_ERROR_PROPERTY,
     OPERATOR_RETRIES_PROPERTY,
     SENT_AT_HEADER,
@@ -128,6 +129,8 @@ def rewrite_message(
         if queue is not None:
             properties["delivery_info"].update(exchange="", routing_key=queue)
         if sent_at is not None:
+            if SENT_AT_PROPERTY in properties:
+                properties.setdefault(FIRST_SENT_AT_PROPERTY, properties[SENT_AT_PROPERTY])
             properties[SENT_AT_PROPERTY] = round(sent_at, 3)
             properties.pop(DUE_AT_PROPERTY, None)
             properties.pop(BACKOFF_SINCE_PROPERTY, None)

@@ -59,7 +59,9 @@ class Job:
         started_at: When a running job was fetched. After a yield, that is when it has resumed.
         finished_at: When a failed or succeeded job has ended, by the Redis clock.
         failure: Set for a failed job.
-        is_revoked: Whether the job is revoked, so that it will be discarded, or stopped at its next checkpoint.
+        is_revoked: Whether the job is cancelled or revoked, but still there: it runs, had failed before, or no worker
+            has seen it yet. It will not start again.
+        is_superseded: Whether the job has failed, and a later one with the same id, task and tenant has succeeded.
         unique: `"start"`, `"end"` or `"debounce"` while the job holds a unique key, else None.
         merged_calls: How many later calls were merged into the job.
         partition: On a cluster, the partition that has the job.
@@ -94,6 +96,7 @@ class Job:
     finished_at: float | None = None
     failure: JobFailure | None = None
     is_revoked: bool = False
+    is_superseded: bool = False
     unique: UniqueMode | None = None
     merged_calls: int = 0
     partition: str | None = None

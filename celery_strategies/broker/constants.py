@@ -50,8 +50,12 @@ CRASHES_PROPERTY = "crashes"
 UNIQUE_FIELD = "unique"
 #: The id of a message that has no task id begins with this.
 DERIVED_ID_PREFIX = "message-"
-#: For how many seconds an expired revoke is kept, for messages that were published before its expiry.
-REVOKE_GRACE = 30 * 86_400
+#: The message property of a retry, or of a later step of a workflow, with the ``sent_at`` of the first message.
+FIRST_SENT_AT_PROPERTY = "first_sent_at"
+#: The field of an envelope that was revoked in Kombu's list, while none of our workers consumed its queue.
+REVOKED_FIELD = "revoked"
+#: For how many seconds Redis keeps a revoked id.
+REVOKE_TTL = 30 * 86_400
 #: Weights are bounded because a weight such as 1e-17 would exhaust the precision of the queue's virtual time.
 MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 
@@ -107,6 +111,8 @@ YIELD_GAP_MS = 1000
 
 # Workers
 
+#: The remote control command that terminates jobs by their delivery tags.
+TERMINATE_COMMAND = "terminate_deliveries"
 MIN_HEARTBEAT_INTERVAL_MS = round(1000 * MIN_HEARTBEAT_INTERVAL)
 #: How long an owner without a running job keeps the lock of a queue if it does not renew it.
 LOCK_TTL_MS = 2000

@@ -27,7 +27,9 @@ TEMPLATES = {
     "messages": "messages",
     "repeats": "repeats",
     "outbox": "outbox",
+    "failed_ids": "failed_ids",
     "revoked": "revoked",
+    "revoke_horizons": "revoke_horizons",
     "paused_tasks": "paused_tasks",
     "tenant_overrides": "tenant_overrides",
     "plans": "plans",
@@ -109,6 +111,7 @@ class Keys:
         self.messages = self._build("messages")
         self.outbox = self._build("outbox")
         self.revoked = self._build("revoked")
+        self.revoke_horizons = self._build("revoke_horizons")
         self.overrides = self._build("overrides")
         self.plans = self._build("plans")
         self.retention = self._build("retention")
@@ -185,7 +188,7 @@ class Keys:
         return self._build("timers", queue)
 
     def unreported(self, queue: str) -> str:
-        """Return the key of the sorted set of the failed jobs that must still take Celery's failure path."""
+        """Return the key of the sorted set of the failed and cancelled jobs that Celery has yet to be told of."""
         return self._build("unreported", queue)
 
     def failed(self, queue: str) -> str:

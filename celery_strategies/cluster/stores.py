@@ -16,7 +16,7 @@ from kombu import Connection
 from celery_strategies.broker.connect import EVENT_PREFIX_OPTION, REPLY_TIMEOUT, split_failover_list
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.events import EventBuffer
-from celery_strategies.broker.models import LimitId
+from celery_strategies.broker.models import LimitId, QueueSpec
 from celery_strategies.broker.operations.limits import get_overrides
 from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.store import open_store
@@ -37,7 +37,6 @@ from celery_strategies.cluster.partitions import (
 from celery_strategies.partitions import Partitions, PartitionStore
 from celery_strategies.settings import LimitRule
 from celery_strategies.settings.models import DEFAULT_PARTITION
-from celery_strategies.upstream.worker import REVOKE_RETENTION
 
 logger = logging.getLogger(__name__)
 
@@ -117,10 +116,10 @@ class ClusterPartitions(Partitions):
     def validate_override(self, app: Celery, limit: LimitId, rule: LimitRule) -> None:
         routes.validate_override(app, self.map, limit, rule)
 
-    def copy_revokes(self, task_ids: Sequence[str]) -> None:
+    def copy_revokes(self, task_ids: Sequence[str], queues: Sequence[QueueSpec]) -> None:
         for store in self.get_all():
-            if store not in (self.own, self.default):
-                self._copiers.setdefault(store, RevokeCopier(store)).copy(task_ids)
+            if store is not self.own:
+                self._copiers.setdefault(store, RevokeCopier(store)).copy(task_ids, queues)
 
 
 class RevokeCopier:
@@ -129,13 +128,13 @@ class RevokeCopier:
     def __init__(self, store: PartitionStore) -> None:
         self._store = store
         #: The arguments of the calls to :meth:`copy` that have not succeeded. A thread runs while there are any.
-        self._pending: deque[Sequence[str]] = deque()
+        self._pending: deque[tuple[Sequence[str], Sequence[QueueSpec]]] = deque()
         self._lock = threading.Lock()
 
-    def copy(self, task_ids: Sequence[str]) -> None:
+    def copy(self, task_ids: Sequence[str], queues: Sequence[QueueSpec]) -> None:
         """Store revokes, now or as soon as the partition accepts them."""
         with self._lock:
-            self._pending.append(task_ids)
+            self._pending.append((task_ids, queues))
             if len(self._pending) > 1:
                 return
         try:
@@ -151,7 +150,7 @@ class RevokeCopier:
     def _flush(self) -> None:
         """Store all pending revokes."""
         while True:
-            self._store.revoke(self._pending[0], *REVOKE_RETENTION)
+            self._store.revoke(*self._pending[0])
             with self._lock:
                 self._pending.popleft()
                 if not self._pending:

@@ -27,6 +27,7 @@ from celery_strategies.broker.connect import (
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.broker.models import (
+    CancelledJob,
     Disposal,
     Failure,
     FailureCause,
@@ -201,7 +202,7 @@ class StrategyConsumerMixin(ConsumerMixin):
             slot.set_phase(Phase.IDLE)
             has_worked = False
         else:
-            has_worked = slot.table.worker.has_unreported_failures and self._report_next_failure()
+            has_worked = slot.table.worker.has_unreported_jobs and self._report_next_job()
             has_worked |= self._deliver_next()
         if not has_worked:
             self._on_slot_idle()
@@ -256,26 +257,26 @@ class StrategyConsumerMixin(ConsumerMixin):
             return Requeued(RequeueReason.NOT_STARTED)  # The worker no longer consumes the queue.
         return delivery.open()
 
-    def _report_next_failure(self) -> bool:
-        """Claim and report one failed job of the worker's queues, and return whether there was one."""
+    def _report_next_job(self) -> bool:
+        """Claim and report one failed or cancelled job of the worker's queues, and return whether there was one."""
         slot, context = self._slot, self._slot.context
-        slot.table.worker.has_unreported_failures = False
+        slot.table.worker.has_unreported_jobs = False
         claim_ms = int(context.settings.stale_after * 1000)
         with slot.stores.acquire() as store:
-            failure = store.claim_failure(context.control_log.options, claim_ms)
-        if failure is None:
+            job = store.claim_report(context.control_log.options, claim_ms)
+        if job is None:
             return False
-        slot.table.worker.has_unreported_failures = True
+        slot.table.worker.has_unreported_jobs = True
         try:
-            disposal = self._report_failed_job(failure)
+            disposal = self._report_job(job)
         except Exception:  # The claim expires, and a slot tries again.
             logger.exception(
-                "Cannot report the failed job %s of queue %s",
-                failure.reference.decode(errors="replace"),
-                failure.queue,
+                "Cannot report the end of job %s of queue %s",
+                job.reference.decode(errors="replace"),
+                job.queue,
             )
         else:
-            slot.call_with_retry(lambda store: store.confirm_failure(failure, disposal))
+            slot.call_with_retry(lambda store: store.confirm_report(job, disposal))
         return True
 
     # The hooks of the loop, which a Celery worker overrides
@@ -287,8 +288,8 @@ class StrategyConsumerMixin(ConsumerMixin):
     def _apply_command(self, command: ControlCommand) -> None:
         """Apply a command from the main process, on behalf of all slots of this process."""
 
-    def _report_failed_job(self, failure: Failure) -> Disposal:
-        """Tell a failed job's callers, if this kind of job has any. Return what becomes of the record."""
+    def _report_job(self, job: Failure | CancelledJob) -> Disposal:
+        """Tell a job's callers how it has ended, if this kind of job has any. Return what becomes of the record."""
         return Disposal.KEEP
 
     def _on_slot_idle(self) -> None:

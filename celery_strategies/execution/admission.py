@@ -18,7 +18,14 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from celery.worker import state
 
 from celery_strategies.broker.constants import SEQUENCE_HEADER
-from celery_strategies.broker.models import Admission, FailureCause, LimitId, Placement, TaskLimit
+from celery_strategies.broker.models import (
+    Admission,
+    CancelReason,
+    FailureCause,
+    LimitId,
+    Placement,
+    TaskLimit,
+)
 from celery_strategies.consumer.outcomes import (
     Aborted,
     Discarded,
@@ -76,9 +83,10 @@ def discard_if_expired_or_revoked(delivery: TaskDelivery, call: Call) -> Outcome
     """Stop a job that Celery will discard, so that it waits for nothing. Celery itself checks revoked stamps."""
     task_id, expires = call.fields.get("id"), call.fields.get("expires")
     has_expired = expires and not delivery.resumes and _parse_time(expires, "expires") < time.time()
-    # This process may have missed the command, or have forgotten it while the job was waiting.
-    if delivery.reservation.is_revoked:
-        state.revoked.add(task_id)
+    if delivery.reservation.is_cancelled:
+        # Not through Celery's set of revoked ids, which would also stop later jobs with this id.
+        delivery.run_instead = lambda _: delivery.report_cancellation(CancelReason.REVOKED)
+        return Discarded()
     return Discarded() if has_expired or task_id in state.revoked else None
 
 

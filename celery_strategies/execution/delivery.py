@@ -7,24 +7,26 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
 from celery.app.task import Context
-from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
-from celery.states import REVOKED
+from celery.exceptions import Ignore, Reject, Retry, TaskPredicate
 from celery.utils.log import get_logger
 from celery.worker.request import Request
 from celery.worker.state import task_ready
 
 from celery_strategies import features
+from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.constants import DUE_AT_PROPERTY
 from celery_strategies.broker.models import (
     BACKOFF_SINCE_PROPERTY,
+    CancelReason,
     FailureCause,
     LimitId,
     RequeueReason,
@@ -45,6 +47,12 @@ from celery_strategies.consumer.outcomes import (
 )
 from celery_strategies.errors import truncate_line
 from celery_strategies.execution.backoff import Backoff, get_max_backoff
+from celery_strategies.execution.cancellation import (
+    detach_workflow,
+    end_later_steps,
+    end_workflow_after_success,
+    find_steps,
+)
 from celery_strategies.execution.current import (
     call_as_current,
     get_current_delivery,
@@ -61,6 +69,7 @@ from celery_strategies.execution.failures import (
 )
 from celery_strategies.execution.hooks import RunHooks
 from celery_strategies.execution.hooks import TraceResult as TraceResult
+from celery_strategies.execution.shield import shielded
 from celery_strategies.ipc.table import Phase
 from celery_strategies.upstream import worker as upstream
 
@@ -108,8 +117,16 @@ class TaskDelivery(Delivery):
     has_timed_out = False
     #: Whether the job has published a retry.
     has_retried = False
-    #: Whether the retry was not published, because the job is revoked.
-    is_retry_cancelled = False
+    #: Whether the job may publish its retry, its replacement or its next steps. A cancel then concerns those.
+    may_publish = False
+    #: Whether Redis has said that the job is cancelled, and whether it ends that way because it has not succeeded.
+    is_cancelled = ends_as_cancelled = False
+    #: Whether ``revoke(terminate=True, signal="SIGUSR1")`` has interrupted the job. It then ends as on a stock worker.
+    is_interrupted_by_revoke = False
+    #: The ids in the job's workflow. Set when its function has returned.
+    step_ids: Collection[str] = ()
+    #: The request with the workflow that the job must not continue.
+    _detached_workflow: Context | None = None
     #: The exception that the task has raised. Celery reports another if this one cannot be pickled.
     raised: BaseException | None = None
     #: The exception that Celery has reported, which may also be a ``Retry``, ``Reject`` or ``Ignore``.
@@ -171,7 +188,10 @@ class TaskDelivery(Delivery):
         except BaseException as error:
             self._report_escaped(error)
         else:
-            if result and self.is_retry_cancelled:
+            if self._detached_workflow:
+                end_workflow_after_success(self.request.task.backend, self._detached_workflow)
+            if result and self.ends_as_cancelled:
+                self._reported = unwrap_exception(result[1]) if result[0] else None
                 task_ready(self.request)
                 self.report_cancellation()
             elif not (result and self.hooks.report(result)):
@@ -250,6 +270,51 @@ class TaskDelivery(Delivery):
         self.has_retried = True  # With retry(throw=False), the tracer's result does not show it.
         return result
 
+    @shielded
+    def check_cancelled(self, *, will_publish: bool = False) -> bool:
+        """Ask Redis whether the job is cancelled. If Redis does not answer, the job goes on, as on a stock worker.
+
+        Args:
+            will_publish: Whether the job is about to publish its retry, its replacement or its next steps.
+        """
+        with suppress(*REDIS_ERRORS), self.blocking_stores.acquire() as store:
+            self.is_cancelled = store.check_cancelled(
+                self.reservation.tag, will_publish=will_publish
+            )
+        self.may_publish |= will_publish and not self.is_cancelled
+        return self.is_cancelled
+
+    def on_return(self, error: BaseException | None) -> None:
+        """Handle the end of the task's function. Redis is asked only if a cancel would change what happens next.
+
+        Raises:
+            Ignore: The job is cancelled and has not succeeded. The tracer then stores nothing, and calls no errback.
+        """
+        self.hooks.on_return(error)
+        if error is None and not self.ends_as_cancelled:
+            self._stop_workflow_if_cancelled()
+        elif isinstance(error, Exception) and not (
+            self.may_publish or self.is_interrupted_by_revoke
+        ):
+            self.ends_as_cancelled = self.is_cancelled or self.check_cancelled()
+        if self.ends_as_cancelled and isinstance(error, Exception | None):
+            if error is not None and not isinstance(error, TaskPredicate):
+                name = f"{self.request.type}[{self.request.id}]"
+                logger.warning("Task %s was cancelled, and has then raised %r", name, error)
+            raise Ignore("the job was cancelled")
+
+    def _stop_workflow_if_cancelled(self) -> None:
+        """Keep a cancelled job that has succeeded from starting its next steps."""
+        # The tracer's own request. Celery's Task.__call__ may have pushed another.
+        request = next(iter(self.request.task.request_stack.stack), None)
+        if request is None or not (request.chain or request.callbacks or request.chord):
+            return
+        if self.check_cancelled(will_publish=True):
+            self._detached_workflow = detach_workflow(request)
+        else:
+            steps = find_steps(request.chain, request.callbacks, request.chord)
+            self.step_ids = {options["task_id"] for options in steps}
+
     def may_back_off(self) -> bool:
         """Return whether the job is unsettled, and has been backing off for less than its task's ``max_backoff``."""
         if self.outcome is not None:
@@ -294,20 +359,18 @@ class TaskDelivery(Delivery):
             cause = FailureCause.REPORTED if upstream.REPORTS_REJECT else FailureCause.ERROR
             self.settle(Aborted(f"rejected: {text}", cause, traceback))
         elif is_retry or error is None or isinstance(error, Ignore):
-            self.count_as("retried" if is_retry else "succeeded", request.type)
+            self.count_as("retried" if is_retry else "ignored", request.type)
         elif is_expected(request.task, self.raised or error):
             self.count_as("expected", request.type)
         else:
             self.record_failure(value)
 
-    def report_cancellation(self) -> None:
-        """Record the job as revoked, and also the later steps of its chain, which Celery would leave pending."""
+    def report_cancellation(self, reason: CancelReason = CancelReason.CANCELLED) -> None:
+        """Record the job as revoked, and also the later steps of its workflow."""
         request = self.request
-        backend: Any = request.task.backend
-        if chain := upstream.get_chain(request):
-            error, rest = TaskRevokedError("cancelled"), Context(chain=chain)
-            backend.mark_as_failure(request.id, error, request=rest, state=REVOKED)
-        upstream.discard(request, "cancelled")
+        end_later_steps(request.task.backend, upstream.get_context(request))
+        if not upstream.is_termination_recorded(request):
+            upstream.discard(request, reason.value)
 
     def _report_escaped(self, error: BaseException) -> None:
         """Tell the request about an exception that has escaped the tracer. Call this while handling the exception."""
@@ -332,6 +395,8 @@ class TaskDelivery(Delivery):
             self.count_as("retried", self.request.type)
         elif self.is_acked:
             self.count_as("failed", self.request.type)
+            if self.is_interrupted_by_revoke:
+                return
             with_arguments = should_keep_failed(self.request.task, self.message)
             self.settle(Failed(describe_failure(info, self.raised), with_arguments))
 

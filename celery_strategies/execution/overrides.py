@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial, wraps
 from types import MappingProxyType
@@ -11,14 +11,17 @@ from typing import Any
 
 from celery import Celery, signals
 
-from celery_strategies.broker.connection import REDIS_ERRORS
-from celery_strategies.broker.constants import LAST_ERROR_PROPERTY
+from celery_strategies.broker.constants import (
+    FIRST_SENT_AT_PROPERTY,
+    LAST_ERROR_PROPERTY,
+    SENT_AT_PROPERTY,
+)
 from celery_strategies.broker.models import with_sequence_header
 from celery_strategies.execution.coroutines import defer_retry
+from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
 from celery_strategies.execution.failures import decode_again, describe_retry
 from celery_strategies.execution.requests import get_arguments
-from celery_strategies.execution.shield import shielded
 from celery_strategies.execution.tasks import get_retry_cause
 from celery_strategies.execution.writes import repeat_backend_writes, repeat_publish
 from celery_strategies.upstream import worker as upstream
@@ -62,6 +65,7 @@ def _annotate_retry(delivery: TaskDelivery, name: str, options: dict[str, Any]) 
     # chord_unlock retries until the chord's members have run, and those may be behind it in its sequence.
     sequence_id = None if name == "celery.chord_unlock" else delivery.reservation.sequence_id
     options = {**options, "headers": with_sequence_header(options.get("headers"), sequence_id)}
+    options |= _get_first_sent_at(delivery)
     if (cause := get_retry_cause()) is not None:
         options[LAST_ERROR_PROPERTY] = describe_retry(delivery.request.task, cause)
     return options
@@ -78,18 +82,27 @@ def _has_same_arguments(
         return False
 
 
-@shielded
-def _is_revoked(delivery: TaskDelivery) -> bool:
-    """Return whether Redis answers that a running job is revoked."""
-    with suppress(*REDIS_ERRORS), delivery.blocking_stores.acquire() as store:
-        return store.is_revoked(str(delivery.request.id), delivery.reservation.reference)
-    return False
+def _send_unless_cancelled(delivery: TaskDelivery, send: Callable[[], object]) -> object:
+    """Publish a retry, unless its job is cancelled."""
+    delivery.ends_as_cancelled = delivery.check_cancelled(will_publish=True)
+    return None if delivery.ends_as_cancelled else send()
 
 
-def _send_unless_revoked(delivery: TaskDelivery, send: Callable[[], object]) -> object:
-    """Publish a retry, unless its job is revoked. The retry might wait for longer than the revoke is kept."""
-    delivery.is_retry_cancelled = _is_revoked(delivery)
-    return None if delivery.is_retry_cancelled else send()
+def _get_first_sent_at(delivery: TaskDelivery) -> dict[str, object]:
+    """Return the property by which a revoke tells the later steps of a job's workflow from new jobs with their ids."""
+    properties = delivery.envelope["properties"]
+    sent_at = properties.get(FIRST_SENT_AT_PROPERTY) or properties.get(SENT_AT_PROPERTY)
+    return {FIRST_SENT_AT_PROPERTY: sent_at or delivery.reservation.tag.fetched_at}
+
+
+def _get_step_properties(options: Mapping[str, Any]) -> dict[str, object]:
+    """Return what a new job inherits if it is the current job's replacement, or a next step of its workflow."""
+    delivery = get_current_delivery()
+    if isinstance(delivery, TaskDelivery) and (
+        options.get("task_id") in delivery.step_ids or options.get("replaced_task_nesting")
+    ):
+        return _get_first_sent_at(delivery)
+    return {}
 
 
 def _wrap_send_task(app: Celery) -> Callable[..., object]:
@@ -102,7 +115,11 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
         # Before the publish, after which another slot may run the retry under the same id.
         delivery = find_delivery(options.get("task_id")) if options.get("retries") else None
         if delivery is None:
-            inherited = lost_job_properties.get() if options.get("retries") else {}
+            inherited = (
+                lost_job_properties.get()
+                if options.get("retries")
+                else _get_step_properties(options)
+            )
             return send_task(name, *args, **{**options, **inherited})
         options = _annotate_retry(delivery, name, options)
         # A position in one list means nothing in another.
@@ -111,7 +128,7 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
             options.update(properties)
         publish = partial(
             delivery.publish_retry,
-            partial(_send_unless_revoked, delivery, partial(send_task, name, *args, **options)),
+            partial(_send_unless_cancelled, delivery, partial(send_task, name, *args, **options)),
         )
         if defer_retry(publish):
             return None  # Task.retry() ignores the result.

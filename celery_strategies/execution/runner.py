@@ -38,6 +38,7 @@ from celery_strategies import features
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
 from celery_strategies.broker.constants import SENT_AT_HEADER
 from celery_strategies.broker.models import (
+    CancelledJob,
     Disposal,
     Failure,
     FailureCause,
@@ -60,6 +61,7 @@ from celery_strategies.execution.admission import (
     LimitFunction,
     admit,
 )
+from celery_strategies.execution.cancellation import report_job
 from celery_strategies.execution.delivery import (
     TaskDelivery,
     TimeLimits,
@@ -67,7 +69,6 @@ from celery_strategies.execution.delivery import (
     held_delivery,
 )
 from celery_strategies.execution.events import SlotEventDispatcher
-from celery_strategies.execution.failures import report_failure
 from celery_strategies.execution.forks import reset_signals_in_forks
 from celery_strategies.execution.requests import clear_expiry, get_task_fields, verify_body
 from celery_strategies.execution.tasks import has_custom_strategy, observe_task
@@ -155,8 +156,8 @@ class TaskConsumer(StrategyConsumerMixin):
     def _apply_command(self, command: ControlCommand) -> None:
         self.runner.apply(command)
 
-    def _report_failed_job(self, failure: Failure) -> Disposal:
-        return report_failure(self.runner.app, failure, self.runner.event_dispatcher)
+    def _report_job(self, job: Failure | CancelledJob) -> Disposal:
+        return report_job(self.runner.app, job, self.runner.event_dispatcher)
 
     def _on_slot_idle(self) -> None:
         self.runner.flush_events()
@@ -262,7 +263,7 @@ class TaskRunner(Consumer):
             delivery.expires = fields.get("expires")
             clear_expiry(message)
         celery_strategy(message, *rest)
-        if fields.get("eta") and not outcome:
+        if fields.get("eta") and (not outcome or delivery.run_instead):
             # Celery registers the request as scheduled after the timer call, by which time the job has run.
             state.requests.pop(fields["id"], None)
 

@@ -1,7 +1,7 @@
-"""Wrap a task's public methods, to learn two things of which Celery's signals tell too late.
+"""Wrap a task's public methods, to learn three things of which Celery's signals tell too late.
 
-These are that the task's function has ended, and with which exception it retries. The wrappers stay on the task, since
-Celery and other libraries rebuild its tracer.
+These are that the task's function has ended, with which exception it retries, and that it replaces itself. The
+wrappers stay on the task, since Celery and other libraries rebuild its tracer.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from inspect import unwrap
 from typing import Any
 
 from celery import Task
+from celery.exceptions import Ignore
 from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
 
@@ -32,6 +33,7 @@ def observe_task(task: Task) -> None:
     else:  # The app's own method may do the work itself, for example by running a coroutine.
         wrap_once(task_class, "__call__", _observe_function, task_class)
     wrap_once(task, "retry", _observe_retry)
+    wrap_once(task, "on_replace", _observe_replace)
     for prepare in features.load("prepare_task"):
         prepare(task)
 
@@ -69,11 +71,11 @@ def _observe_function(function: Callable[..., object], task_class: type) -> Call
             result = function(*args, **kwargs)
         except BaseException as error:
             job.is_in_function = False
-            job.hooks.on_return(error)
+            job.on_return(error)
             _hide_frame(error)
             raise
         job.is_in_function = False
-        job.hooks.on_return(None)
+        job.on_return(None)
         return result
 
     return call
@@ -94,6 +96,19 @@ def _observe_retry(retry: Callable[..., object]) -> Callable[..., object]:
             _retry_cause.reset(token)
 
     return retry_with_cause
+
+
+def _observe_replace(on_replace: Callable[..., object]) -> Callable[..., object]:
+    """Return a ``Task.on_replace`` that does not publish the replacement of a cancelled job."""
+
+    def replace_unless_cancelled(*args: object, **kwargs: object) -> object:
+        job = get_current_delivery()
+        if isinstance(job, TaskDelivery) and job.check_cancelled(will_publish=True):
+            job.ends_as_cancelled = True
+            raise Ignore("the job was cancelled")
+        return on_replace(*args, **kwargs)
+
+    return replace_unless_cancelled
 
 
 def _hide_frame(error: BaseException) -> None:

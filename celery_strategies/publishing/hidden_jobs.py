@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from celery import current_app
+from celery import Celery, current_app
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.connection import ResponseError
@@ -21,7 +21,7 @@ from celery_strategies.broker.operations.queries import count_due, has_own_keys
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.publish import get_channel_keys, get_plain_client
 from celery_strategies.publishing.sender import get_used_priorities
-from celery_strategies.upstream.worker import REVOKE_RETENTION
+from celery_strategies.settings import read_settings
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ def purge_hidden_jobs(channel: Any, queue: str, already_deleted: int) -> int:
     return deleted
 
 
-def store_revokes(channel: Any, task_ids: Sequence[str]) -> None:
+def store_revokes(app: Celery, channel: Any, task_ids: Sequence[str]) -> None:
     """Store revokes in every partition, as a worker does when it receives them. A refusal is logged.
 
     Raises:
@@ -73,11 +73,24 @@ def store_revokes(channel: Any, task_ids: Sequence[str]) -> None:
     """
     try:
         for store in _borrow_stores(channel):
-            store.revoke(task_ids, *REVOKE_RETENTION)
+            store.revoke(task_ids, get_known_queues(app))
     except ResponseError as error:
         logger.warning("Cannot store a revoke: %s. Only running workers know of it", error)
     except channel.connection_errors as error:
         raise OperationalError(str(error)) from error
+
+
+def get_known_queues(app: Celery) -> list[QueueSpec]:
+    """Return the queues that an app configures, routes to by name, or has published to."""
+    routes = app.conf.task_routes.values() if isinstance(app.conf.task_routes, dict) else ()
+    routed = (route.get("queue") if isinstance(route, dict) else route for route in routes)
+    names = dict.fromkeys([*app.amqp.queues, *(name for name in routed if isinstance(name, str))])
+    settings = read_settings(app.conf)[0]
+    steps = (app.conf.broker_transport_options or {}).get("priority_steps")
+    return [
+        QueueSpec(name, settings.get_priority_steps(app.amqp.queues.get(name, name), steps))
+        for name in names
+    ]
 
 
 def _locate(channel: Any, queue: str) -> tuple[list[OperatorStore], tuple[int, ...]]:

@@ -57,7 +57,7 @@ def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:
 
     def send_without_settings(producer: Producer, name: str, *args: Any, **options: Any) -> object:
         if is_listed:
-            options[SENT_AT_PROPERTY] = round(time.time(), 3)
+            options[SENT_AT_PROPERTY] = round(time.time(), 6)
         report_unused_block(settings, name, options)
         return send(producer, name, *args, **options)
 
@@ -101,9 +101,9 @@ class StrategiesSender:
     ) -> object:
         """Publish a task message. The arguments are those of Celery's ``send_task_message``."""
         message, queue, levels = self.prepare(name, message, options)
-        options[SENT_AT_PROPERTY] = now = round(time.time(), 3)
+        options[SENT_AT_PROPERTY] = now = round(time.time(), 6)
         if self._header_specs:
-            options["headers"][SENT_AT_HEADER] = now
+            options["headers"][SENT_AT_HEADER] = round(now, 3)
         if not self._settings.fair_share:
             report_unused_block(self._settings, name, options)
         if not levels and not (self._may_have_priority(options) and _is_routed(queue, options)):

@@ -295,7 +295,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
         """Fail a job that has stopped halfway, and now ends without going on. A guard against reruns does that."""
         job = self._delivery
         if self.has_unread_state and not (
-            job.has_retried or job.is_retry_cancelled or self.interrupted_by
+            job.has_retried or job.ends_as_cancelled or self.interrupted_by
         ):
             raise CheckpointError(
                 f"Task {self._task_name} had stopped halfway, and has now returned without resuming or starting over, "

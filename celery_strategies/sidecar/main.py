@@ -233,10 +233,10 @@ class Sidecar:
             return
         work = context.store.find_pending_work(queues, context.tenant_queues)
         self._has_jobs = work.has_jobs
-        if work.has_unreported_failures:
-            self._worker.has_unreported_failures = True
+        if work.has_unreported_jobs:
+            self._worker.has_unreported_jobs = True
         # A marker may be lost, and none is set when a lock expires.
-        if self.heartbeat.can_fetch and (work.has_jobs or work.has_unreported_failures):
+        if self.heartbeat.can_fetch and (work.has_jobs or work.has_unreported_jobs):
             context.slot_wakeup.notify()
         if work.has_timers:
             self._worker.needs_promotion = True  # The worker that scheduled a job may be gone.

@@ -122,7 +122,8 @@ class Stats(Figures):
     """How some attempts have ended. A job that is retried twice and then succeeds makes three attempts.
 
     Attributes:
-        succeeded: Attempts that returned, or raised ``Ignore``.
+        succeeded: Attempts that returned.
+        ignored: Attempts that raised ``Ignore``, as ``Task.replace()`` does. Celery stores no state for them.
         expected: Attempts that raised an exception which the task lists in ``throws``.
         failed: Other attempts after which the job was not retried, and jobs that no worker could run.
         retried: Attempts that published a retry.
@@ -133,6 +134,7 @@ class Stats(Figures):
     """
 
     succeeded: int = 0
+    ignored: int = 0
     expected: int = 0
     failed: int = 0
     retried: int = 0
@@ -149,7 +151,7 @@ class Stats(Figures):
     @property
     def finished(self) -> int:
         """The number of attempts with which a job has ended."""
-        return self.succeeded + self.expected + self.failed
+        return self.succeeded + self.ignored + self.expected + self.failed
 
     @property
     def failure_rate(self) -> float | None:

@@ -311,7 +311,7 @@ def _wrap_revoke(revoke: Callable[..., object]) -> Callable[..., object]:
                 if connection.transport.driver_type == "redis":
                     task_ids = list(maybe_list(task_id) or ())
                     _load("publishing.hidden_jobs:store_revokes")(
-                        connection.default_channel, task_ids
+                        app, connection.default_channel, task_ids
                     )
         return replies
 

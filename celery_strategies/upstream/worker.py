@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from billiard import common
 from celery import VERSION, Celery, Task, concurrency
 from celery.app import trace
-from celery.worker import WorkController, state
+from celery.worker import WorkController
 from celery.worker.request import Request
 from kombu import serialization
 from kombu.transport.virtual.base import Message
@@ -25,8 +25,6 @@ if TYPE_CHECKING:  # Task modules import this one: see worker/selection.py.
 
 #: Whether Celery takes the failure path for a rejected job, and turns a task's SystemExit into WorkerLostError.
 REPORTS_REJECT = HANDLES_EXIT = VERSION >= (5, 7)
-#: For how many seconds, and up to what number, a worker keeps revoked task ids. Redis keeps them likewise.
-REVOKE_RETENTION = int(state.REVOKE_EXPIRES), state.REVOKES_MAX
 #: The attributes of a task with its function before ``autoretry_for`` has wrapped it, and with its tracer.
 ORIGINAL_RUN, TRACER = "_orig_run", "__trace__"
 #: Kombu's registry, which the stubs lack.
@@ -94,9 +92,9 @@ def discard(request: Request, reason: str) -> None:
     request._announce_revoked(reason, terminated=False, signum=None, expired=False)
 
 
-def get_chain(request: Request) -> object:
-    """Return the later steps of a job's chain, if any."""
-    return request._context.chain
+def get_context(request: Request) -> Any:
+    """Return a job's request as signal receivers and result backends see it, with its chain and its callbacks."""
+    return request._context
 
 
 def wrap_new_backends(app: Any, wrap: Callable[[Any], Any]) -> AbstractContextManager[None]:

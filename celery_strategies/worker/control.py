@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping
 from copy import deepcopy
 from functools import lru_cache, partial
 from typing import Any
@@ -20,6 +19,7 @@ from kombu import Queue
 
 from celery_strategies.broker.connect import get_cluster_transport
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, ResponseError
+from celery_strategies.broker.constants import TERMINATE_COMMAND
 from celery_strategies.broker.models import Envelope, LimitId
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import audit
@@ -27,6 +27,7 @@ from celery_strategies.broker.operations.queries import count_scheduled, get_pau
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
+from celery_strategies.execution.cancellation import end_later_steps
 from celery_strategies.execution.requests import DetachedJob
 from celery_strategies.ipc.control_log import (
     ControlCommand,
@@ -36,9 +37,10 @@ from celery_strategies.ipc.control_log import (
     UpdateTask,
 )
 from celery_strategies.partitions import PartitionStore, open_partitions
+from celery_strategies.publishing.hidden_jobs import get_known_queues
 from celery_strategies.publishing.limits import get_rate_limit
 from celery_strategies.settings import parse_limit_rule
-from celery_strategies.upstream.worker import REVOKE_RETENTION
+from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.pools.base import SlotHandle, SlotPool, is_revoking
 
 logger = get_logger(__name__)
@@ -51,7 +53,7 @@ MAX_SCHEDULED_JOBS, MAX_SCHEDULED_BYTES = 1000, 10_000_000
 #: Commands that workers and monitors such as Flower send all the time.
 ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
 #: Commands that revoke jobs, and may terminate them.
-REVOKE_COMMANDS = ("revoke", "revoke_by_stamped_headers", "terminate")
+REVOKE_COMMANDS = ("revoke", "revoke_by_stamped_headers", "terminate", TERMINATE_COMMAND)
 #: Not in Celery's registry, where they would reach stock workers, and replace an app's commands of the same names.
 OWN_COMMANDS = {"limit", "pause", "resume"}
 #: Commands that concern jobs or tasks rather than the worker that receives them.
@@ -70,7 +72,25 @@ def _get_handler(command: str) -> Callable[..., object]:
         except (ValueError, ImproperlyConfigured) as error:
             return nok(str(error))
 
+    if command == TERMINATE_COMMAND:
+        return terminate_deliveries
     return Panel.data.get(command, handle) if command in OWN_COMMANDS else Panel.data[command]
+
+
+def terminate_deliveries(
+    panel: AttributeDict, /, tags: Collection[str], signal: str | None = None
+) -> object:
+    """Terminate the running jobs with these delivery tags. Unlike Celery's ``terminate``, this revokes no task id."""
+    requests = [
+        request for request in list(state.active_requests) if request.message.delivery_tag in tags
+    ]
+    for request in requests:
+        logger.info("Terminating %s[%s]", request.name, request.id)
+        was_recorded = upstream.is_termination_recorded(request)
+        request.terminate(panel["consumer"].pool, signal=signal)
+        if upstream.is_termination_recorded(request) and not was_recorded:
+            end_later_steps(request.task.backend, upstream.get_context(request))
+    return ok(f"terminated {len(requests)} of {len(tags)} jobs")
 
 
 def warn_about_hidden_commands() -> None:
@@ -88,8 +108,26 @@ class ControlStore:
     def __init__(self, context: WorkerContext) -> None:
         self.partitions = open_partitions(context.broker.servers[0], store=context.store)
         self._worker_id = context.worker_id
-        #: The default partition keeps the revokes for partitions that have no worker yet.
-        self.revoke_stores = list(dict.fromkeys([self.partitions.own, self.partitions.default]))
+        #: The revoked ids that Redis has refused so far.
+        self._unstored_revokes: list[str] = []
+
+    def store_revokes(self, app: Celery, task_ids: Collection[str] = ()) -> None:
+        """Store revokes in Redis, which a caller without ``setup()`` has not done. The next call repeats a failure."""
+        self._unstored_revokes += task_ids
+        if not self._unstored_revokes:
+            return
+        try:
+            queues = get_known_queues(app)
+            self.partitions.own.revoke(self._unstored_revokes, queues)
+            self.partitions.copy_revokes(self._unstored_revokes, queues)
+        except REDIS_ERRORS as error:
+            logger.warning(
+                "Cannot store %d revoked task ids: %s. Workers that start later may run these jobs",
+                len(self._unstored_revokes),
+                error,
+            )
+        else:
+            self._unstored_revokes = []
 
     def limit(self, app: Celery, /, **names: object) -> Mapping[str, object]:
         """Override the limit of a target with ``to``, ``rate`` and ``burst``. Without those, clear the override."""
@@ -185,11 +223,8 @@ class ControlHandlers:
             # Slots keep fetching while the handler calls the result backend for each id, and the handler may raise.
             task_ids = set(maybe_list(arguments.get("task_id")) or ())
             self.context.control_log.broadcast(RevokeTasks(list(task_ids)))
-            if self.context.table.worker.stopping:
-                # The worker exits as soon as the handler has terminated its last job, so store the ids first.
-                state.revoked.update(task_ids)
-                with suppress(*REDIS_ERRORS):  # They are stored again below.
-                    self.propagate_changes()
+            # Also first, because a stopping worker exits as soon as the handler has terminated its last job.
+            self._store.store_revokes(self.pool.app, task_ids)
         elif command == "add_consumer":
             self._validate_new_queue(**arguments)
         self.pool.sync_worker_state()
@@ -204,9 +239,8 @@ class ControlHandlers:
             return reply
         finally:  # A handler may raise after it has made its change.
             is_revoking.reset(token)
-            if command == "hello":  # Brings the revokes of another worker.
-                self.propagate_changes(renew_revokes=False)
-            elif not _is_builtin_inspect_command(command):
+            # "hello" brings the revokes of another worker.
+            if command == "hello" or not _is_builtin_inspect_command(command):
                 self.propagate_changes()
             if _is_audited(command):
                 self._audit(command, arguments, reply)
@@ -281,24 +315,14 @@ class ControlHandlers:
         ]
 
     def broadcast_state(self) -> None:
-        """Send the revoked tasks and the event setting to the slots, and store all revokes in Redis.
+        """Send the revoked tasks and the event setting to the slots. Called after each connect."""
+        self._store.store_revokes(self.pool.app)
+        self.propagate_changes()
 
-        Called after each connect, and whenever Redis may have lost its data.
-        """
-        self._known_revoked = set()
-        # Redis has the revokes from before this worker started, or while it was disconnected.
-        with suppress(ResponseError):  # Slots log why Redis refuses scripts.
-            for store in self._store.revoke_stores:
-                state.revoked.update(store.get_revoked())
-        self.propagate_changes(renew_revokes=False)
-
-    def propagate_changes(self, *, renew_revokes: bool = True) -> None:
-        """Pass what has changed in the main process to the slots, and store revokes and rates in Redis.
+    def propagate_changes(self) -> None:
+        """Pass what has changed in the main process to the slots, and store rates in Redis.
 
         The state is compared, because an app's own commands and signal receivers may change any of it.
-
-        Args:
-            renew_revokes: False if new revokes were only learned from Redis or from another worker.
         """
         commands: list[ControlCommand] = [
             SetEvents(self._sends_task_events()),
@@ -308,7 +332,7 @@ class ControlHandlers:
             if command not in self._sent_commands:
                 self.context.control_log.broadcast(command)
         self._sent_commands = commands
-        self._propagate_revoked(renew_revokes)
+        self._propagate_revoked()
         self._propagate_task_limits()
 
     def _propagate_task_limits(self) -> None:
@@ -322,23 +346,11 @@ class ControlHandlers:
                 )
                 self._task_limits[name] = update
 
-    def _propagate_revoked(self, renew: bool) -> None:
-        """Send newly revoked task ids to the slots, and store them. If that fails, the next call tries again."""
+    def _propagate_revoked(self) -> None:
+        """Send newly revoked task ids to the slots. Redis must not get them: they may be older than their jobs."""
         revoked = set(state.revoked)
         if new := list(revoked - self._known_revoked):
             self.context.control_log.broadcast(RevokeTasks(new))
-            try:
-                for store in self._store.revoke_stores:
-                    store.revoke(new, *REVOKE_RETENTION, renew=renew)
-            except ResponseError as error:
-                logger.warning(
-                    "Cannot store %d revoked task ids: %s. Workers that start later may run these jobs",
-                    len(new),
-                    error,
-                )
-                return
-            if renew:
-                self._store.partitions.copy_revokes(new)
         self._known_revoked = revoked
 
     def _sends_task_events(self) -> bool:

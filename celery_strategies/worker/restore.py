@@ -1,13 +1,13 @@
-"""Restore a worker's bindings, topic subscriptions and revokes after Redis has lost its data.
+"""Restore a worker's bindings and topic subscriptions after Redis has lost its data.
 
-Without them, jobs that are routed by an exchange are discarded, and revoked jobs run. Celery's consumer writes them
+Without them, jobs that are routed by an exchange are discarded. Celery's consumer writes them
 whenever it connects. But that consumer may read from no connection, as in a green pool, and then never reconnects.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from celery.utils.log import get_logger
 from celery.worker.consumer import Consumer
@@ -29,12 +29,10 @@ class StateRestorer:
 
     Args:
         consumer: Celery's consumer.
-        restore_revokes: Stores all revoked task ids again.
     """
 
-    def __init__(self, consumer: Consumer, restore_revokes: Callable[[], None]) -> None:
+    def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer
-        self._restore_revokes = restore_revokes
         #: The lease under which the state was last written. None if it must be written in any case.
         self._lease_id: int | None = None
         #: None unless the last attempt has failed.
@@ -60,12 +58,9 @@ class StateRestorer:
         self._lease_id = worker.lease_id
         try:
             self._declare(task_consumer.queues)
-            self._restore_revokes()
         except Exception as error:  # A credential provider may raise anything.
             if self._failed_at is None:
-                logger.warning(
-                    "Cannot restore the bindings, subscriptions and revokes: %s. Retrying", error
-                )
+                logger.warning("Cannot restore the bindings and subscriptions: %s. Retrying", error)
             self._lease_id, self._failed_at = None, time.monotonic()
         else:
             self._failed_at = None

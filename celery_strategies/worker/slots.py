@@ -69,7 +69,7 @@ class SlotsStep(bootsteps.StartStopStep):
     def create(self, consumer: Consumer) -> None:
         """Replace the task consumer. Make remote control reconnect promptly, also in a green worker."""
         start_steps, ensure_connected = consumer.blueprint.start, consumer.ensure_connected
-        self.restorer = StateRestorer(consumer, self._restore_revokes)
+        self.restorer = StateRestorer(consumer)
 
         @reconnect_on_temporary_errors()
         def start_without_connection(consumer: Consumer) -> None:
@@ -179,11 +179,6 @@ class SlotsStep(bootsteps.StartStopStep):
         """Pass changes in the main process to the slots. Earlier changes are passed on by :meth:`start`."""
         if self.handlers is not None:
             self.handlers.propagate_changes()
-
-    def _restore_revokes(self) -> None:
-        """Store all revokes that the worker knows in Redis."""
-        if self.handlers is not None:
-            self.handlers.broadcast_state()
 
     def info(self, consumer: Consumer) -> dict[str, object]:
         """Return the ``strategies`` section of ``inspect stats``."""

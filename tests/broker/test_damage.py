@@ -81,7 +81,7 @@ def move_jobs_around(fleet: Fleet) -> Iterator[None]:
     if slot.start(crm):
         fleet.store.fail_job(slot.pop_tag(), "a reason")
     yield
-    fleet.store.claim_failure(["jobs"], 1000)
+    fleet.store.claim_report(["jobs"], 1000)
     fleet.retry_failed_jobs()
     fleet.store.promote_scheduled(["jobs"])
     fleet.store.maintain_queues([QueueSpec("jobs")])

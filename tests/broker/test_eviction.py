@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from celery_strategies.broker.constants import REVOKE_GRACE
+from celery_strategies.broker.constants import REVOKE_TTL
 from celery_strategies.broker.models import LimitId, QueueSpec, TaskLimit
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
@@ -83,7 +83,7 @@ def test_workers_clean_up_what_cannot_expire(fleet: Fleet, clock):
     fleet.debounce("latest")
     fleet.client.delete(KEYS.scheduled("jobs"))
     keys = KEYS.limit(LimitId.for_tenant("jobs", "a")), KEYS.revoked, KEYS.root + "unique:ab"
-    for seconds, remaining in ((59, 3), (2, 2), (REVOKE_GRACE + 8 * DAY, 0)):
+    for seconds, remaining in ((59, 3), (2, 2), (REVOKE_TTL + 8 * DAY, 0)):
         clock.advance(seconds)
         fleet.store.maintain_queues([QueueSpec("jobs")])
         assert fleet.client.exists(*keys) == remaining

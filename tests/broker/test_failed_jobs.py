@@ -98,7 +98,7 @@ def test_only_a_job_that_has_run_and_was_reported_is_dropped(fleet: Fleet, start
     )
     fail(fleet, "b*3")
     assert get_kept(fleet) == ("a1", 3)
-    fleet.store.confirm_failure(fleet.store.claim_failure(["jobs"], 1000))
+    fleet.store.confirm_report(fleet.store.claim_report(["jobs"], 1000))
     assert get_kept(fleet) == (("", 4) if started else ("a1", 3))
 
 
@@ -152,7 +152,7 @@ def test_no_failed_job_is_dropped_before_a_slot_has_got_it_for_the_failure_path(
         give_up(small_fleet, 60_000, started)
     small_fleet.client.config_set("maxmemory", 1)
     small_fleet.store.maintain_queues([QueueSpec("jobs")])
-    claimed = [small_fleet.store.claim_failure(["jobs"], 3_600_000) for _ in range(20)]
+    claimed = [small_fleet.store.claim_report(["jobs"], 3_600_000) for _ in range(20)]
     assert [get_name(each and each.message) for each in claimed] == [f"a{n + 1}" for n in range(20)]
 
 
@@ -162,9 +162,9 @@ def test_other_failed_jobs_have_a_budget_of_their_own(small_fleet: Fleet, starte
 
     def add_failed_job(size):
         give_up(small_fleet, size, started)
-        failure = small_fleet.store.claim_failure(["jobs"], 3_600_000)
+        failure = small_fleet.store.claim_report(["jobs"], 3_600_000)
         if not started:
-            small_fleet.store.confirm_failure(failure)
+            small_fleet.store.confirm_report(failure)
 
     for _ in range(20):
         add_failed_job(60_000)
@@ -183,7 +183,7 @@ def test_an_operator_can_raise_that_budget_until_redis_is_nearly_full(small_flee
     small_fleet.store.set_retention(Retention(max_bytes=100_000_000), [])
     for _ in range(150):
         give_up(small_fleet, 60_000)  # Raises if Redis is full.
-        small_fleet.store.confirm_failure(small_fleet.store.claim_failure(["jobs"], 1000))
+        small_fleet.store.confirm_report(small_fleet.store.claim_report(["jobs"], 1000))
     assert 20 < len(get_kept(small_fleet)[0].split()) < 110
 
 

@@ -46,10 +46,10 @@ def tag(fleet: Fleet, clock: Clock) -> DeliveryTag:
 def test_a_started_job_is_reported_as_lost_when_the_grace_period_ends(fleet, clock, tag):
     clock.advance(GRACE - 1)
     assert recover(fleet) is None
-    assert fleet.store.claim_failure(["jobs"], 1000) is None
+    assert fleet.store.claim_report(["jobs"], 1000) is None
     clock.advance(1)
     assert recover(fleet) == (0, 1)
-    assert fleet.store.claim_failure(["jobs"], 1000)
+    assert fleet.store.claim_report(["jobs"], 1000)
     assert not fleet.client.exists(KEYS.worker("away"))
 
 

@@ -400,14 +400,14 @@ class RandomRun(LongJobSimulation):
     def report_failure(self) -> None:
         """Claim a failed job. Sometimes the slot dies before it has confirmed the report."""
         claimable = [name for name, end in self.unreported.items() if end <= self.model.now]
-        failure = self.store.claim_failure(self.model.options, 1000)
+        failure = self.store.claim_report(self.model.options, 1000)
         assert bool(failure) == bool(claimable), f"claimed {failure} of {claimable}"
         if failure:
             name = get_name(failure.message)
             assert name in claimable
             self.unreported[name] = self.model.now + 1000 * 2 ** (failure.attempt - 1)
             if failure.attempt > 2 or self.chance(0.7):
-                self.store.confirm_failure(failure)
+                self.store.confirm_report(failure)
                 del self.unreported[name]
 
     def report_usage(self) -> None:

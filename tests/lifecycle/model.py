@@ -36,7 +36,8 @@ class Job:
     is_retry: bool = False
     #: For a job that is still there, or not yet: it runs, has failed, is a later step, or no worker has seen it.
     is_cancelled: bool = False
-    is_superseded: bool = False
+    #: None if the job was still unfinished when a later one succeeded. The docs promise nothing for that.
+    is_superseded: bool | None = False
     holds_unique_key: bool = False
 
     @property
@@ -153,7 +154,8 @@ class Model:
         self.store_result(job, "SUCCESS")
         self.signals["task_success", job.number] += 1
         for other in self.select({"ids": [job.id], "task": job.task, "tenant": job.tenant}):
-            other.is_superseded |= other.published_at < job.published_at
+            if other.published_at <= job.published_at and not other.is_superseded:
+                other.is_superseded = True if other.state == "failed" else None
         if job.next_step and job.is_cancelled:
             self.store_result(job.next_step, "REVOKED")
         elif job.next_step:

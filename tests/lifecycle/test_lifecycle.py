@@ -1,7 +1,7 @@
 """The table in ``docs/operate/lifecycle.md``, checked on generated sequences of public calls.
 
-By default, a few sequences are drawn, and always the same. ``LIFECYCLE_SEQUENCES=700`` draws that many new ones for each
-of the three kinds of app. Hypothesis shrinks a failing sequence, and prints its steps.
+By default, a few sequences are drawn, and always the same. ``LIFECYCLE_SEQUENCES=700`` draws that many new ones for
+each of the three kinds of app. Hypothesis shrinks a failing sequence, and prints its steps.
 """
 
 from __future__ import annotations
@@ -336,6 +336,7 @@ class Lifecycle(RuleBasedStateMachine):
                 self.model.end_as_cancelled(job)
         for job in running if terminate else ():
             if self.find_slot(job) is None:
+                job.next_step = None  # Celery leaves it pending.
                 self.model.end_as_cancelled(job)
             else:  # Celery knows one request for each id, as on a stock worker.
                 assert self.uses_of_id[task_id] > 1
@@ -388,6 +389,10 @@ class Lifecycle(RuleBasedStateMachine):
     def check_list(self):
         jobs = self.list_jobs()
         assert sorted(map(describe, jobs)) == sorted(map(describe, self.model.jobs))
+        superseded = {describe(job) for job in jobs if job.is_superseded}
+        for job in self.model.select({}, "failed"):
+            assert job.is_superseded in (None, describe(job) in superseded)
+            job.is_superseded = describe(job) in superseded
         return jobs
 
     def check_counts(self, listed):

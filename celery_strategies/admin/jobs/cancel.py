@@ -1,288 +1,295 @@
-"""Cancel jobs: revoke them in Redis, so that none can start, and then remove those that wait."""
+"""Cancel the selected jobs: end those that wait, and mark or terminate those that run.
+
+Each job is named to Redis by its record or its message, and to its worker by its delivery tag. Other jobs with the same
+task id are therefore left alone.
+"""
 
 from __future__ import annotations
 
-import math
+import logging
 import time
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import chain
+from collections.abc import Iterable, Sequence
 from typing import Any
 
-from celery import signals
-from celery.exceptions import TaskRevokedError
-from celery.states import REVOKED
+from celery import Celery
 
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.jobs.operation import MAX_ATTEMPTS, Operation, ProgressCallback
-from celery_strategies.admin.jobs.search import Search, StoreSearch
-from celery_strategies.admin.jobs.workflows import find_later_steps
+from celery_strategies.admin.jobs.search import Search
 from celery_strategies.admin.models import CancelResult, Job, JobSelector
 from celery_strategies.admin.snapshot import UNFINISHED_STATES, JobState
 from celery_strategies.broker.connection import ResponseError, is_out_of_memory
-from celery_strategies.broker.constants import DERIVED_ID_PREFIX
-from celery_strategies.broker.operations.editing import Edit, apply_edits
+from celery_strategies.broker.constants import DERIVED_ID_PREFIX, TERMINATE_COMMAND
+from celery_strategies.broker.models import CancelEffect, CancelledJob, DeliveryTag
+from celery_strategies.broker.operations.audit import Actor
+from celery_strategies.broker.operations.editing import Edit, cancel_jobs
 from celery_strategies.broker.operations.workers import Worker, get_workers
+from celery_strategies.execution.cancellation import announce_cancellation, store_cancellation
 from celery_strategies.execution.failures import read_request
-from celery_strategies.upstream.worker import REVOKE_RETENTION
-from celery_strategies.utils import batched
+from celery_strategies.partitions import PartitionStore
+
+logger = logging.getLogger(__name__)
 
 #: The pools that cannot interrupt a job from outside.
 UNINTERRUPTIBLE_POOLS = ("solo", "threads")
-#: Seconds for which to wait for terminated jobs to end, and between two looks at them.
-TERMINATION_TIMEOUT, POLL_INTERVAL = 5.0, 0.1
-#: The number of task ids in one remote control command, and in one step of the work.
-BATCH_SIZE = 1000
+#: Seconds to wait for the end of a terminated job.
+TERMINATION_TIMEOUT = 5.0
+#: Seconds to wait for the end of a job that is already publishing its retry or its next step.
+SUCCESSOR_TIMEOUT = 1.0
+#: Seconds between two looks at such jobs.
+POLL_INTERVAL = 0.02
+#: Seconds after which workers report a cancelled job, if the command has not confirmed its own report.
+CLAIM_SECONDS = 30
 
 
-class Cancellation:
-    """Cancel the jobs of an operation."""
+class Cancellation(Operation):
+    """One call of ``Client.cancel``."""
 
-    def __init__(self, operation: Operation, *, terminate: bool) -> None:
-        self._operation, self._terminate = operation, terminate
-        self._app, self._store, self._search = operation.app, operation.store, operation.search
-        self._selector = self._search.selector
+    def __init__(
+        self,
+        app: Celery,
+        store: PartitionStore,
+        actor: Actor,
+        selector: JobSelector,
+        terminate: bool,
+    ) -> None:
+        details = {"terminate": terminate or None}
+        super().__init__(app, store, actor, "cancel", selector, UNFINISHED_STATES, **details)
+        self._terminate = terminate
+        self._reporter = Reporter(app, self.warnings)
         self._workers: dict[str, Worker] = {}
-        self._task_ids: set[str] = set()
-        #: The ids of the jobs that are left alone, and of those that are revoked but cannot be removed.
-        self._not_tasks: set[str] = set()
-        self._unreadable: set[str] = set()
-        #: The jobs that were running when they were last seen.
-        self._running: set[str] = set()
-        self._removed = 0
-        self._has_imported = False
-        #: The requests of removed jobs whose callers are told once Redis has room, and whether each has a result.
-        self._unannounced: deque[tuple[Any, bool]] = deque()
+        #: The cancelled jobs that were running, by their fingerprint.
+        self._running: dict[str, Job] = {}
+        #: Whether a job has got away since the last search began: it has moved, or has published its successor.
+        self._must_search_again = False
 
-    def run(self, dry_run: bool, on_progress: ProgressCallback | None) -> CancelResult:
-        """Find the jobs, and cancel or only count them."""
-        self._on_progress = on_progress
-        if dry_run:
-            running = [job for job in self._select(self._search) if job.state is JobState.RUNNING]
-            obstacles = {job.id: self._get_obstacle(job) for job in running if self._terminate}
-            return self._get_result(running, obstacles)
-        with self._operation.audited():
-            if self._selector.ids:
-                self.apply(self._search)
-            else:
-                self._operation.run_with_records(lambda: self.apply(self._iter_twice()))
-        warnings = self._operation.warnings
-        for request, _ in self._unannounced:
-            warnings["without a result, because Redis is still full"] += 1
-            self._announce(request)
-        running = self._find_running(self._running)
-        # Not for our own running jobs: on the command, other workers would store REVOKED while they still run.
-        self._broadcast(job.id for job in running if not job.worker)
-        return self._get_result(running, self._terminate_jobs(running) if self._terminate else {})
+    def cancel(self, dry_run: bool, on_progress: ProgressCallback | None) -> CancelResult:
+        """Cancel the jobs, or with *dry_run* only count them."""
+        result = self.run(lambda job: Edit(job.stored), dry_run, on_progress)
+        running = list(self._running.values())
+        if not dry_run:
+            running = self._find_running(running)
+        obstacles = self._terminate_jobs(running, dry_run) if self._terminate else []
+        terminated = len(running) - len(obstacles) if self._terminate else 0
+        return CancelResult(
+            **vars(result),
+            running=len(running) - terminated,
+            terminated=terminated,
+            not_terminated=dict(Counter(obstacles)),
+        )
 
-    def _iter_twice(self) -> Iterable[Job]:
-        """Yield the selected jobs, and then again those in the places to which workers may have moved one meanwhile."""
-        yield from self._search
-        yield from self._search.iter_running()
-        for part, queue in self._search.places:
-            if part.has_consumers(queue):
-                scheduled = part.iter_set(queue, JobState.SCHEDULED, earliest_first=True)
-                yield from chain.from_iterable(chain(scheduled, part.iter_set_aside(queue)))
+    # The steps of an operation that differ
 
-    def apply(self, jobs: Iterable[Job]) -> None:
-        """Revoke jobs as a search finds them, and then remove those that wait. They may have moved or started since."""
-        task_ids, listed = list[str](), list[Job]()
-        for batch in batched(self._select(jobs), BATCH_SIZE):
-            self._revoke(batch)
-            task_ids += [job.id for job in batch]
-            listed += [job for job in batch if not job.stored.record]
-        # A stock worker may take a job from Kombu's list first, and does not read the revokes in Redis.
-        self._broadcast(job.id for job in listed if job.stored.job_list)
-        # An operator may have moved a job into another of Kombu's lists.
-        if moved := self._remove_waiting(listed):
-            selector = self._select_again(moved, UNFINISHED_STATES)
-            self._remove_waiting(list(Search(self._app, self._store, selector)))
-        for left in batched(task_ids, BATCH_SIZE):
-            for _ in range(MAX_ATTEMPTS):
-                if not (left := self._remove_waiting(self._read_records(left))):
-                    break
+    def _decide(self, job: Job) -> Edit | str | None:
+        # A Kombu program's messages look like those of task protocol 1.
+        if job.task is None or job.id.startswith(DERIVED_ID_PREFIX):
+            return "no task in the headers"
+        if job.stored.fingerprint in self._running:
+            return None
+        if _is_on_stock_worker(job):
+            if not self.app.conf.worker_enable_remote_control:
+                return "on a stock worker, and remote control is disabled"
+            if self._shares_id(job):
+                return "on a stock worker, which would also revoke other jobs with the same id"
+        return Edit(job.stored)
 
-    def _select(self, jobs: Iterable[Job]) -> Iterable[Job]:
-        """Yield the jobs that a revoke can stop, one for each id, and note the others."""
-        for job in jobs:
-            # A Kombu program knows no revokes, and its messages look like those of task protocol 1.
-            if job.task is None or job.id.startswith(DERIVED_ID_PREFIX):
-                self._not_tasks.add(job.id)
-            elif job.id not in self._task_ids:
-                self._task_ids.add(job.id)
-                yield job
+    def _count(self, job: Job) -> None:
+        super()._count(job)
+        if job.state is JobState.RUNNING:
+            self._running[job.stored.fingerprint] = job
+        if _is_on_stock_worker(job):
+            self.warnings["on a stock worker, so the id is revoked, also for later jobs"] += 1
 
-    def _revoke(self, jobs: Sequence[Job]) -> None:
-        """Revoke jobs in every partition, since a retry may go to another."""
-        if not self._has_imported and any(str(job.task) not in self._app.tasks for job in jobs):
-            import_task_names(self._app)  # For their backends and signal receivers.
-            self._has_imported = True
-        later = set()
-        if self._selector.root_id:  # A job that runs to its end publishes the next steps.
-            later = {each for job in jobs for each in find_later_steps(self._app, job)}
-        ttl, max_ids = REVOKE_RETENTION
-        for part in self._search.parts:
-            part.store.revoke(list(later), 2 * ttl, max_ids)  # That job may first run for hours.
-            part.store.revoke([job.id for job in jobs], ttl, max_ids)
-        self._operation.changed += len(jobs)
-        # Only the first of them is ever published, and callers wait for the last.
-        for task_id in later:
-            self._app.backend.store_result(task_id, TaskRevokedError("cancelled"), REVOKED)
-
-    def _select_again(self, task_ids: Collection[str], states: Collection[JobState]) -> JobSelector:
-        """Return a selector for some of the jobs, in any queue."""
-        selector, tenant = JobSelector(ids=task_ids, states=states), self._selector.tenant
-        return selector.replace(tenant=tenant) if tenant else selector
-
-    def _search_again(
-        self, task_ids: Collection[str], states: Collection[JobState]
-    ) -> list[StoreSearch]:
-        """Return a new search for some jobs in each partition."""
-        selector, parts = self._select_again(task_ids, states), self._search.parts
-        return [StoreSearch(self._app, each.store, selector, math.inf) for each in parts]
-
-    def _read_records(self, task_ids: Sequence[str]) -> list[Job]:
-        """Return the unfinished jobs with these ids that have a record."""
-        return [
-            job
-            for part in self._search_again(task_ids, UNFINISHED_STATES)
-            for job in part.select_records(part.store.find_records(task_ids))
-        ]
-
-    def _remove_waiting(self, jobs: Sequence[Job]) -> list[str]:
-        """Remove those of some revoked jobs that wait. Return the ids of those that have moved since they were read."""
-        self._running.update(job.id for job in jobs if job.state is JobState.RUNNING)
-        waiting = (job for job in jobs if job.state is not JobState.RUNNING)
-        moved = [job.id for job in waiting if not self._remove(job)]
-        if self._on_progress and jobs:
-            self._on_progress(self._removed)
-        return moved
-
-    def _remove(self, job: Job) -> bool:
-        """Remove a waiting job and tell its callers, if its body is verified. Return False if it has moved."""
-        if (verified := read_request(self._app, job.stored.raw)) is None:
-            self._unreadable.add(job.id)  # A worker may be able to read it, and to tell its chord.
-            return True
-        # First, so that the job stays if the backend is down. But only removing jobs makes room in a full Redis.
-        has_result = not self._unannounced and self._store_result(verified[1])
-        [[is_removed]] = apply_edits(self._store.partitions.get(job.partition), [Edit(job.stored)])
-        if is_removed:
-            self._removed += 1
-            self._unannounced.append((verified[1], has_result))
-        while self._unannounced and self._store_result(*self._unannounced[0], is_removed=True):
-            self._announce(self._unannounced.popleft()[0])
-        return is_removed
-
-    def _store_result(
-        self, request: Any, has_result: bool = False, is_removed: bool = False
-    ) -> bool:
-        """Store that a job is revoked. If it is removed, also tell its workflow. Return False if Redis is full."""
-        backend: Any = (self._app.tasks.get(request.task) or self._app).backend
-        task_id, error = str(request.id), TaskRevokedError("cancelled")
+    def _edit_selected(self) -> None:
+        """Search until no job has got away. Unlike other operations, this one follows a job that starts."""
         try:
-            if not has_result:
-                backend.store_result(task_id, error, REVOKED, request=request)
-            if is_removed and (request.chord or request.chain):
-                # Unlike mark_as_revoked, this also ends the later steps of a chain, and a chord that waits for them.
-                options = {"request": request, "call_errbacks": False, "state": REVOKED}
-                backend.mark_as_failure(task_id, error, **options)
-        except ResponseError as refusal:
-            if not is_out_of_memory(refusal):
-                raise
-            return False
-        return True
+            for _ in range(MAX_ATTEMPTS):
+                self._must_search_again = False
+                super()._edit_selected()
+                if not self.search.selector.ids:
+                    self._apply(self._plan(self.search.iter_running()))
+                if not self._must_search_again:
+                    break
+        finally:
+            self._reporter.close()
 
-    def _announce(self, request: Any) -> None:
-        """Send the signal and the event for a removed job."""
-        task = self._app.tasks.get(request.task)
-        fields: dict[str, Any] = {"terminated": False, "signum": None, "expired": False}
-        signals.task_revoked.send(sender=task, request=request, **fields)
-        if task is None or task.send_events:
-            # Monitors list each sender as a worker, so all processes use one name.
-            with self._app.events.default_dispatcher("cancel@strategies") as dispatcher:
-                dispatcher.send("task-revoked", uuid=str(request.id), **fields)
+    def _apply(self, edits: Sequence[tuple[Job, Edit]]) -> list[Job]:
+        if on_stock := [job for job, _ in edits if _is_on_stock_worker(job)]:
+            self.app.control.revoke([job.id for job in on_stock], terminate=self._terminate)
+            for job in on_stock:
+                self._count(job)
+        if super()._apply([(job, edit) for job, edit in edits if not _is_on_stock_worker(job)]):
+            self._must_search_again = True
+        return []
 
-    def _find_running(self, task_ids: Collection[str]) -> list[Job]:
-        """Return those of some jobs that are running now."""
-        jobs: dict[str, Job] = {}
-        for part in self._search_again(task_ids, [JobState.RUNNING]) if task_ids else ():
-            records = part.store.find_records(list(task_ids))
-            jobs |= {job.id: job for job in part.select_records(records)}
-            if missing := set(task_ids).difference(jobs):
-                jobs |= {job.id: job for job in part.find_without_record((), missing)}
-        return list(jobs.values())
+    def _apply_batch(self, store: PartitionStore, batch: Sequence[tuple[Job, Edit]]) -> list[bool]:
+        self._reporter.import_tasks(job for job, _ in batch)
+        claimed_until = None if self._reporter.has_failed else time.time() + CLAIM_SECONDS
+        replies = cancel_jobs(store, [edit for _, edit in batch], claimed_until)
+        results = []
+        for (job, _), (effect, ended) in zip(batch, replies, strict=True):
+            is_cancelled = effect is not CancelEffect.MISSED
+            if ended:
+                self._reporter.report(store, ended)
+            elif effect is CancelEffect.MARKED_LATE:
+                # The job usually ends as if it had not been marked. What is left to cancel is then its successor.
+                is_cancelled = bool(self._wait_for_end([job], SUCCESSOR_TIMEOUT))
+                self._must_search_again = True
+            results.append(is_cancelled)
+        return results
 
-    def _broadcast(self, task_ids: Iterable[str], *, terminate: bool = False) -> None:
-        """Send Celery's ``revoke`` command. A stock worker does not read the revokes in Redis."""
-        if self._app.conf.worker_enable_remote_control:
-            for batch in batched(task_ids, BATCH_SIZE):
-                self._app.control.revoke(batch, terminate=terminate)
+    def _shares_id(self, job: Job) -> bool:
+        """Return whether an unfinished job that is not selected has a job's id."""
+        search = Search(self.app, self.store, JobSelector(ids=[job.id], states=UNFINISHED_STATES))
+        return not all(self.search.selector.matches(other, search.now) for other in search)
 
-    def _terminate_jobs(self, running: Sequence[Job]) -> dict[str, str | None]:
-        """Terminate jobs, and wait until they have ended. Return for each id why the job has not, or None."""
-        obstacles = {job.id: self._get_obstacle(job) for job in running}
-        left = [job for job in running if obstacles[job.id] is None]
-        self._broadcast([job.id for job in left], terminate=True)
-        left = self._wait_for_end(left)
-        # A process may handle SIGTERM, or be in a call that does not return to Python. A worker sends a signal only
-        # while the process runs the job that the command names.
-        pools = {job.id: worker.pool for job in left if (worker := self._get_worker(job))}
-        if stubborn := [task_id for task_id, pool in pools.items() if pool == "prefork"]:
-            self._app.control.revoke(stubborn, terminate=True, signal="SIGKILL")
-            left = self._wait_for_end(left)
+    # Running jobs
+
+    def _find_running(self, jobs: Sequence[Job]) -> list[Job]:
+        """Return those of some running jobs that have not ended since."""
+        held = set[str]()
+        for part in self.search.parts if any(map(_is_on_stock_worker, jobs)) else ():
+            for batch in part.reader.iter_stock_reservations():
+                held.update(stored.fingerprint for stored in batch)
+
+        def is_running(job: Job) -> bool:
+            if _is_on_stock_worker(job):
+                return job.stored.fingerprint in held
+            return bool(self.store.partitions.get(job.partition).get_reservation(_get_tag(job)))
+
+        return list(filter(is_running, jobs))
+
+    def _wait_for_end(self, jobs: Sequence[Job], timeout: float) -> list[Job]:
+        """Return those of some jobs that are still running after *timeout* seconds."""
+        deadline = time.monotonic() + timeout
+        while (running := self._find_running(jobs)) and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL)
+        return running
+
+    def _terminate_jobs(self, running: Sequence[Job], dry_run: bool) -> list[str]:
+        """Terminate jobs, and wait until they have ended. Return a reason for each job that has not."""
+        obstacles = list(filter(None, map(self._get_obstacle, running)))
+        if dry_run:
+            return obstacles
+        left = [job for job in running if not self._get_obstacle(job)]
+        self._send_signal([job for job in left if not _is_on_stock_worker(job)], None)
+        left = self._wait_for_end(left, TERMINATION_TIMEOUT)
+        # A process may handle SIGTERM, or be in a call that does not return to Python.
+        if stubborn := [job for job in left if self._get_pool(job) == "prefork"]:
+            self._send_signal(stubborn, "SIGKILL")
+            left = self._wait_for_end(left, TERMINATION_TIMEOUT)
         for job in left:
-            obstacles[job.id] = f"still running after {TERMINATION_TIMEOUT:g} s"
-            if pools.get(job.id) == "asyncio":
-                obstacles[job.id] = "the asyncio pool terminates only async def tasks"
+            if self._get_pool(job) == "asyncio":
+                obstacles.append("the asyncio pool terminates only async def tasks")
+            else:
+                obstacles.append(f"still running after {TERMINATION_TIMEOUT:g} s")
         return obstacles
 
-    def _wait_for_end(self, jobs: list[Job]) -> list[Job]:
-        """Return those of some jobs that are still running after ``TERMINATION_TIMEOUT``."""
-        deadline = time.monotonic() + TERMINATION_TIMEOUT
-        while (
-            jobs := self._find_running([job.id for job in jobs])
-        ) and time.monotonic() < deadline:
-            time.sleep(POLL_INTERVAL)
-        return jobs
+    def _send_signal(self, jobs: Sequence[Job], signal: str | None) -> None:
+        """Ask the workers of some jobs to terminate them, by default with Celery's usual signal."""
+        if jobs:
+            arguments = {"tags": [_get_tag(job).encode() for job in jobs], "signal": signal}
+            workers = sorted({str(job.worker) for job in jobs})
+            self.app.control.broadcast(TERMINATE_COMMAND, arguments, destination=workers)
 
     def _get_obstacle(self, job: Job) -> str | None:
         """Return why a running job cannot be terminated, if that is known beforehand."""
         worker = self._get_worker(job)
         if worker and worker.pool in UNINTERRUPTIBLE_POOLS:
             return f"the {worker.pool} pool cannot terminate a job"
-        if not self._app.conf.worker_enable_remote_control:
+        if not self.app.conf.worker_enable_remote_control:
             return "remote control is disabled"
         if worker and not worker.is_alive:
             return "the worker sends no heartbeats"
         return None
 
+    def _get_pool(self, job: Job) -> str | None:
+        """Return the pool that runs a job, unless a stock worker does."""
+        worker = self._get_worker(job)
+        return worker.pool if worker else None
+
     def _get_worker(self, job: Job) -> Worker | None:
         """Return the worker of a running job, unless that is a stock worker."""
-        if job.stored.record is None:
+        if _is_on_stock_worker(job):
             return None
-        if (worker_id := job.stored.record.tag.worker_id) not in self._workers:
-            store = self._store.partitions.get(job.partition)
-            self._workers |= {each.id: each for each in get_workers(store, self._search.now)}
+        if (worker_id := _get_tag(job).worker_id) not in self._workers:
+            store = self.store.partitions.get(job.partition)
+            self._workers |= {worker.id: worker for worker in get_workers(store, self.search.now)}
         return self._workers.get(worker_id)
 
-    def _get_result(
-        self, running: Sequence[Job], obstacles: Mapping[str, str | None]
-    ) -> CancelResult:
-        """Count the outcomes. *obstacles* has None for a terminated job."""
-        not_terminated = Counter(filter(None, obstacles.values()))
-        terminated = len(obstacles) - not_terminated.total()
-        task_ids = self._task_ids - self._unreadable
-        skipped = {
-            "no task in the headers": self._not_tasks,
-            "only revoked, because this app cannot read the body": self._unreadable,
-            "age unknown": self._search.unknown_age,
-        }
-        return CancelResult(
-            changed=len(task_ids),
-            skipped={reason: len(jobs) for reason, jobs in skipped.items() if jobs},
-            unchanged_ids=sorted(set(self._selector.ids or ()) - task_ids),
-            warnings=dict(self._operation.warnings),
-            running=len(running) - terminated,
-            terminated=terminated,
-            not_terminated=dict(not_terminated),
-        )
+
+class Reporter:
+    """Tell Celery of the jobs that a command has ended, so that a cancel needs no worker.
+
+    A report that fails here stays in Redis, and a worker makes it later.
+    """
+
+    def __init__(self, app: Celery, warnings: Counter[str]) -> None:
+        self._app = app
+        self._warnings = warnings
+        self._has_imported = False
+        #: Whether the result backend has raised. It is not tried again, since each attempt may take a timeout.
+        self.has_failed = False
+        #: The jobs and requests whose results a full Redis has refused. Their records were deleted to make room.
+        self._postponed: deque[tuple[CancelledJob, Any]] = deque()
+
+    def import_tasks(self, jobs: Iterable[Job]) -> None:
+        """Import the app's tasks if one is missing, for their backends and signal receivers."""
+        if not self._has_imported and any(job.task not in self._app.tasks for job in jobs):
+            self._has_imported = True
+            import_task_names(self._app)
+
+    def report(self, store: PartitionStore, job: CancelledJob) -> None:
+        """Report a job, and delete its record."""
+        if (verified := read_request(self._app, job.message)) is None:
+            self._warnings[
+                "left for a worker to report, because this app cannot read the body"
+            ] += 1
+            return
+        self._postponed.append((job, verified[1]))
+        self._flush()
+        if self.has_failed:
+            self._postponed.pop()
+            self._warnings[
+                "left for a worker to report, because the result backend has failed"
+            ] += 1
+        else:
+            store.confirm_report(job)
+
+    def close(self) -> None:
+        """Try the postponed results once more, and announce their jobs in any case."""
+        self._flush()
+        for _, request in self._postponed:
+            self._warnings["without a result, because Redis is still full"] += 1
+            self._announce(request)
+
+    def _flush(self) -> None:
+        """Report the postponed jobs, until the backend refuses one."""
+        while self._postponed and not self.has_failed:
+            job, request = self._postponed[0]
+            try:
+                store_cancellation(self._app, job, request)
+            except Exception as error:  # Each backend has errors of its own.
+                if not (isinstance(error, ResponseError) and is_out_of_memory(error)):
+                    logger.warning("Cannot store the state of a cancelled job: %r", error)
+                    self.has_failed = True
+                return
+            self._postponed.popleft()
+            self._announce(request)
+
+    def _announce(self, request: Any) -> None:
+        # Monitors list each sender as a worker, so all processes use one name.
+        with self._app.events.default_dispatcher("cancel@strategies") as dispatcher:
+            announce_cancellation(self._app, request, dispatcher)
+
+
+def _is_on_stock_worker(job: Job) -> bool:
+    """Return whether a stock worker runs a job, or has prefetched it."""
+    return job.state is JobState.RUNNING and job.stored.record is None
+
+
+def _get_tag(job: Job) -> DeliveryTag:
+    """Return the reservation of a job that one of our workers runs."""
+    assert job.stored.record is not None
+    return job.stored.record.tag

@@ -7,6 +7,7 @@ from typing import Any
 from celery_strategies.admin.messages import MessageSummary, summarize_message
 from celery_strategies.admin.models import Job, JobFailure
 from celery_strategies.admin.snapshot import FINISHED_STATES, JobState
+from celery_strategies.broker.constants import REVOKED_FIELD
 from celery_strategies.broker.models import FailureCause, JobRecord
 from celery_strategies.broker.operations.browse import StoredJob, parse_envelope
 from celery_strategies.errors import StrategiesError
@@ -29,7 +30,8 @@ def describe_job(
     partition: str | None,
 ) -> Job:
     """Return a job. *worker* is the name of the one that runs it."""
-    summary = summarize_message(parse_envelope(stored.raw))
+    envelope = parse_envelope(stored.raw)
+    summary = summarize_message(envelope)
     job_id = stored.get_id(summary.task_id)
     fields: dict[str, Any] = {
         "tenant": summary.get_tenant(tenant_header),
@@ -37,6 +39,7 @@ def describe_job(
         "attempts": summary.retries,
         "eta": summary.eta,
         "worker": worker,
+        "is_revoked": REVOKED_FIELD in envelope,
         "last_error": summary.last_error,
     }
     if stored.record:
@@ -62,7 +65,7 @@ def _describe_record(record: JobRecord, summary: MessageSummary, state: JobState
     stored = record.fields
     fields: dict[str, Any] = {
         "priority": int(stored["priority"]),
-        "is_revoked": "revoked" in stored,
+        "is_revoked": "cancelled" in stored,
     }
     if tenant := record.subqueue.tenant:  # A message that is kept without its body has none.
         fields |= {"tenant": tenant}
@@ -78,6 +81,7 @@ def _describe_record(record: JobRecord, summary: MessageSummary, state: JobState
         "attempts": summary.retries + (failure is None or failure.has_run),
         "worker": stored.get("worker"),
         "failure": failure,
+        "is_superseded": failure is not None and "superseded" in stored,
         "finished_at": record.time,
         "last_error": None,
     }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import chain
+from itertools import chain, islice
 from typing import TypeAlias
 
 from celery import Celery
@@ -22,6 +22,7 @@ from celery_strategies.broker.operations.editing import (
     apply_edits,
     count_unadopted,
     end_holds,
+    split_edits,
     unadopt,
 )
 from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH
@@ -80,10 +81,7 @@ class Operation:
             self._count_all(applies_to_all)
             return self._get_result()
         with self.audited():
-            if ids := self.search.selector.ids:
-                self._edit_by_id(set(ids))
-            else:
-                self._edit_all()
+            self._edit_selected()
         return self._get_result()
 
     @contextmanager
@@ -103,7 +101,7 @@ class Operation:
             raise
         add_entry(replaces=first_entry, changed=self.changed)
 
-    def run_with_records(self, step: Callable[[], None]) -> None:
+    def _run_with_records(self, step: Callable[[], None]) -> None:
         """Give records to the messages that cannot be edited in Kombu's lists, and call *step*.
 
         Those are the messages of a long list, and those that workers are about to take for their tenants. *step* is
@@ -167,8 +165,19 @@ class Operation:
                 part.states -= UNSTARTED_STATES
         for job in self.search:
             if self._plan([job]):
-                self.changed += 1
-                self._unchanged_ids.discard(job.id)
+                self._count(job)
+
+    def _count(self, job: Job) -> None:
+        """Note a job that was changed, or would be."""
+        self.changed += 1
+        self._unchanged_ids.discard(job.id)
+
+    def _edit_selected(self) -> None:
+        """Change the selected jobs."""
+        if ids := self.search.selector.ids:
+            self._edit_by_id(set(ids))
+        else:
+            self._edit_all()
 
     def _edit_by_id(self, task_ids: set[str]) -> None:
         """Change the selected jobs with these ids, and look again for those that have moved meanwhile."""
@@ -189,8 +198,8 @@ class Operation:
             for part, queue in self.search.places:
                 self._edit_queue(part, queue)
 
-        self._plan(self.search.iter_running())
-        self.run_with_records(edit_waiting)
+        self._apply(self._plan(self.search.iter_running()))
+        self._run_with_records(edit_waiting)
         # Last, because removing a failed job may let workers take the jobs that have stopped behind it.
         for batch in chain.from_iterable(finished):
             self._apply(self._plan(batch))
@@ -205,11 +214,15 @@ class Operation:
                 edits = [(job, edit._replace(holds=True)) for job, edit in edits]
             self._apply(edits)
 
+    def _decide(self, job: Job) -> Edit | str | None:
+        """Return what an :data:`EditFunction` does."""
+        return "running" if job.state is JobState.RUNNING else self._edit(job)
+
     def _plan(self, jobs: Iterable[Job]) -> list[tuple[Job, Edit]]:
         """Return the edits for some jobs, and note those that are skipped."""
         edits = []
         for job in jobs:
-            decision = "running" if job.state is JobState.RUNNING else self._edit(job)
+            decision = self._decide(job)
             if isinstance(decision, Edit):
                 edits.append((job, decision))
             elif decision is not None:
@@ -220,18 +233,25 @@ class Operation:
         """Apply edits, and report the progress. Return the jobs that have changed since they were read."""
         missed = []
         for partition in dict.fromkeys(job.partition for job, _ in edits):
-            own = [each for each in edits if each[0].partition == partition]
-            jobs, store = (job for job, _ in own), self.store.partitions.get(partition)
-            for results in apply_edits(store, (edit for _, edit in own)):
-                for is_applied, job in zip(results, jobs, strict=False):
+            own = [(job, edit) for job, edit in edits if job.partition == partition]
+            store = self.store.partitions.get(partition)
+            remaining = iter(own)
+            for size in map(len, split_edits(edit for _, edit in own)):
+                batch = list(islice(remaining, size))
+                for (job, _), is_applied in zip(
+                    batch, self._apply_batch(store, batch), strict=True
+                ):
                     if is_applied:
-                        self._unchanged_ids.discard(job.id)
+                        self._count(job)
                     else:
                         missed.append(job)
-                self.changed += sum(results)
                 if self._on_progress is not None:
                     self._on_progress(self.changed)
         return missed
+
+    def _apply_batch(self, store: PartitionStore, batch: Sequence[tuple[Job, Edit]]) -> list[bool]:
+        """Change jobs with one call, and return for each whether it was still as it had been read."""
+        return apply_edits(store, [edit for _, edit in batch])
 
 
 def describe_selector(selector: JobSelector) -> dict[str, object]:

@@ -26,6 +26,7 @@ from celery_strategies.admin.collect import (
     require_queue,
 )
 from celery_strategies.admin.jobs.describe import describe_job
+from celery_strategies.admin.jobs.revokes import mark_revoked
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job, JobSelector
 from celery_strategies.admin.snapshot import (
@@ -145,32 +146,46 @@ class Search:
         jobs = [job for job in jobs if not self.ignores(job.queue)]
         return iter(sorted(jobs, key=lambda job: job.started_at or math.inf))
 
-    def locate(self, task_ids: Collection[str]) -> Iterator[Job]:
-        """Yield the selected jobs with these ids, the finished ones last and newest first."""
-        finished = dict[object, Job]()
-        for job in self._look_everywhere(set(task_ids)):
-            if job.stored.record and job.state in FINISHED_STATES:
-                finished[job.partition, job.stored.record.reference] = job
-            elif not self.ignores(job.queue):
-                yield job
-        yield from sorted(finished.values(), key=lambda job: job.since or 0, reverse=True)
+    def locate(self, task_ids: Collection[str], *, find_all: bool = True) -> list[Job]:
+        """Return the selected jobs with these ids, the finished ones last and newest first.
 
-    def _look_everywhere(self, missing: set[str]) -> Iterator[Job]:
-        """Look at the records, at Kombu's keys, and at the records again, until no id lacks an unfinished job."""
-        for part in self.parts:
-            yield from part.find_by_id(missing)
-        searched = list[str]()
+        Args:
+            task_ids: The ids, each of which may belong to several jobs.
+            find_all: With False, once an id has an unfinished job, only the newest messages are searched for others.
+        """
+        missing = set(task_ids)
+        found: dict[object, Job] = {}
+        for job in self._look_everywhere(missing, find_all):
+            if job.state in FINISHED_STATES or not self.ignores(job.queue):
+                # A job may be seen twice. The messages of succeeded jobs are stripped, and so may be equal.
+                found[job.stored.fingerprint, job.finished_at] = job
+            if job.state not in FINISHED_STATES:
+                missing.discard(job.id)
+        return sorted(found.values(), key=lambda job: -(job.finished_at or math.inf))
+
+    def _look_everywhere(self, missing: set[str], find_all: bool) -> Iterator[Job]:
+        """Look at the records, at Kombu's keys, and at the records again. The caller removes ids from *missing*."""
+        task_ids = set(missing)
+        with_record = [job for part in self.parts for job in part.find_by_id(task_ids)]
+        yield from with_record
+
+        def read_lists(queues: set[str]) -> Iterator[Job]:
+            for part in self.parts:
+                for job in part.find_without_record(sorted(queues), task_ids):
+                    yield job
+                    if not (missing or find_all):
+                        return
+
+        searched = {job.queue for job in with_record}
+        if missing or find_all:
+            searched.update(self._find_queues(max_keys=-1))
+            yield from read_lists(searched)
         # Finding the queues that only producers know takes a scan of all keys, so those come last.
-        for get_queues in (lambda: self._find_queues(max_keys=-1), lambda: self.queues):
-            if missing and (queues := sorted(set(get_queues()).difference(searched))):
-                searched += queues
-                ids = set(missing)
-                for part in self.parts:
-                    for job in part.find_without_record(queues, ids):
-                        missing.discard(job.id)
-                        yield job
-        for part in self.parts if missing else ():
-            yield from part.find_by_id(missing, searched)
+        if missing and (others := set(self.queues) - searched):
+            searched |= others
+            yield from read_lists(others)
+        for part in self.parts:  # Workers may have moved a job meanwhile.
+            yield from part.find_by_id(task_ids, sorted(searched))
 
 
 class StoreSearch:
@@ -233,8 +248,8 @@ class StoreSearch:
         records = self.store.read_records(references)
         return self.select_records([each for each in records if each.state is RecordState.RUNNING])
 
-    def find_by_id(self, missing: set[str], queues: Iterable[str] = ()) -> list[Job]:
-        """Return the selected jobs with these ids that have a record. Remove the ids of all unfinished ones.
+    def find_by_id(self, task_ids: set[str], queues: Iterable[str] = ()) -> list[Job]:
+        """Return the selected jobs with these ids that have a record.
 
         A job that is retried or moved returns to the back of Kombu's list. So that it cannot slip past a search that
         way, the same call reads the newest messages of *queues*.
@@ -246,15 +261,12 @@ class StoreSearch:
         ]
         found, listed = list[StoredJob](), dict[bytes, StoredJob]()
         keys = [job_list.key for _, job_list in lists]
-        for first, second, raw in list(self.store.find_with_newest(sorted(missing), keys)):
+        for first, second, raw in list(self.store.find_with_newest(sorted(task_ids), keys)):
             if isinstance(first, int):
                 listed[raw] = StoredJob(raw, lists[first][0], None, lists[first][1], second)
-            else:
-                record = JobRecord.parse(first, second, raw)
+            elif (record := JobRecord.parse(first, second, raw)).state is not RecordState.CANCELLED:
                 found.append(self._place(record))
-                if record.state not in (RecordState.FAILED, RecordState.SUCCEEDED):
-                    missing.discard(record.id)
-        return self.select(found + _having_ids(listed.values(), missing))
+        return self.select(found + _having_ids(listed.values(), task_ids))
 
     def find_without_record(self, queues: Iterable[str], ids: Collection[str]) -> Iterator[Job]:
         """Yield the selected jobs with these ids in Kombu's lists, and then those that stock workers hold."""
@@ -396,16 +408,7 @@ class StoreSearch:
                 jobs.append(self._add_unique_key(job))
             elif is_selected is None:
                 self.unknown_age.add(stored.fingerprint)
-        # The record of an unfinished job says whether it is revoked.
-        others = [job for job in jobs if not job.stored.record or job.failure]
-        expiries = queries.get_revoke_expiries(self.store, [job.id for job in others])
-        revoked = set()
-        for job, expires_at in zip(others, expiries, strict=True):
-            # A revoke applies to a message that was published before its expiry. A failed job would be published now.
-            sent_at = self.now if job.failure else min(self.now, job.sent_at or self.now)
-            if sent_at < expires_at:
-                revoked.add(id(job))
-        return [replace(job, is_revoked=True) if id(job) in revoked else job for job in jobs]
+        return mark_revoked(self.store, jobs)
 
     def _describe(self, stored: StoredJob) -> Job:
         """Return a stored job as callers see it."""

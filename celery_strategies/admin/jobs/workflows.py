@@ -1,8 +1,6 @@
-"""What retrying or cancelling a job means for its chain and its chord. Only verified bodies are read."""
+"""What retrying a job means for its chord. Only verified bodies are read."""
 
 from __future__ import annotations
-
-from collections.abc import Iterator
 
 from celery import Celery
 from celery.backends.redis import RedisBackend
@@ -12,22 +10,6 @@ from celery_strategies.admin.models import Job
 from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.operations.chords import uncount_member
 from celery_strategies.execution.failures import read_request
-
-
-def find_later_steps(app: Celery, job: Job) -> Iterator[str]:
-    """Yield the ids of the jobs that a job's success would lead to, as far as they have ids yet."""
-    verified = read_request(app, job.stored.raw)
-    pending = [verified[1].chain, verified[1].chord, verified[1].callbacks] if verified else []
-    while pending:
-        if isinstance(step := pending.pop(), list | tuple):
-            pending += step
-        elif isinstance(step, dict):
-            options = step.get("options") or {}
-            pending += options.get("chord"), options.get("link")
-            if step.get("subtask_type"):
-                pending += map(step["kwargs"].get, ("tasks", "header", "body"))
-            if options.get("task_id"):
-                yield str(options["task_id"])
 
 
 def rejoin_chord(app: Celery, job: Job, *, dry_run: bool) -> str | None:

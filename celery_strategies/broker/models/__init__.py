@@ -1,5 +1,6 @@
 """Values that Python and the Lua scripts exchange, each with its one encoder and parser."""
 
+from celery_strategies.broker.models.cancellations import CancelEffect, CancelledJob, CancelReason
 from celery_strategies.broker.models.failures import (
     Disposal,
     Failure,

@@ -7,21 +7,14 @@ import json
 from enum import Enum
 from typing import Any, NamedTuple
 
-from celery_strategies.broker.constants import (
-    CHECKPOINT_PROPERTY,
-    CRASHES_PROPERTY,
-    REDELIVERED_AT_FIELD,
-    UNIQUE_FIELD,
-)
+from celery_strategies.broker.constants import CRASHES_PROPERTY, REDELIVERED_AT_FIELD, UNIQUE_FIELD
 from celery_strategies.broker.models.ids import DeliveryTag, SubqueueId
 from celery_strategies.broker.models.messages import Envelope
 
 #: Where the task id is in the message of a call.
 ID_FIELDS = (("headers", "id"), ("headers", "root_id"), ("properties", "correlation_id"))
-#: The fields for which ``jobs.has_changes`` is true.
-CHANGES = frozenset(("redelivered_at", "properties", "merged", "revoked"))
-#: Any worker discards a message with this ``expires``, and records it as revoked.
-LONG_AGO = "2000-01-01T00:00:00+00:00"
+#: The fields of a record that change its message.
+CHANGES = frozenset(("redelivered_at", "properties", "merged"))
 
 
 class RecordState(Enum):
@@ -37,6 +30,8 @@ class RecordState(Enum):
     SCHEDULED = "scheduled"
     FAILED = "failed"
     SUCCEEDED = "succeeded"
+    #: Among the queue's unreported jobs, until Celery has been told.
+    CANCELLED = "cancelled"
 
 
 class JobRecord(NamedTuple):
@@ -84,21 +79,14 @@ class JobRecord(NamedTuple):
         """What a script compares to see that the job has not changed since it was read."""
         return hashlib.sha1(self.encoded + self.message, usedforsecurity=False).hexdigest()
 
-    def render(self, *, for_kombu: bool = False) -> bytes:
-        """Return the message with the record's changes. One that is not a Kombu envelope is returned as it is.
-
-        Args:
-            for_kombu: Whether the message replaces the record. If the job is revoked, the message has then expired.
-        """
+    def render(self) -> bytes:
+        """Return the message with the record's changes. One that is not a Kombu envelope is returned as it is."""
         if CHANGES.isdisjoint(self.fields):
             return self.message
         try:
             # Not Kombu's decoder, so that typed values stay as they are.
             envelope = json.loads(self.message)
             self._apply_changes(envelope)
-            if for_kombu and "revoked" in self.fields:
-                envelope["headers"]["expires"] = LONG_AGO
-                envelope["properties"].pop(CHECKPOINT_PROPERTY, None)  # Or it would resume.
         except (AttributeError, KeyError, TypeError, ValueError, RecursionError):
             return self.message
         return json.dumps(envelope).encode()

@@ -30,7 +30,7 @@ class Reservation(NamedTuple):
     tenant: str | None = None
     #: The reference to the job's record.
     reference: bytes = b""
-    is_revoked: bool = False
+    is_cancelled: bool = False
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from celery_strategies.broker.constants import MAX_TASK_NAME_BYTES
 _DIGITS = (1, 1.2, 1.5, 2, 2.5, 3, 4, 5, 6, 8)
 BOUNDS = (*(float(f"{each}e{power}") for power in range(-3, 7) for each in _DIGITS), math.inf)
 
-OutcomeKind: TypeAlias = Literal["succeeded", "expected", "failed", "retried", "backoff"]
+OutcomeKind: TypeAlias = Literal["succeeded", "ignored", "expected", "failed", "retried", "backoff"]
 
 
 def encode_stats_entry(counter: str, task: str, runtime: float | None = None) -> bytes:

@@ -6,11 +6,12 @@ interrupted therefore loses and doubles nothing, and keeps the order of the rema
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import NamedTuple
 
 from celery_strategies.broker.connection import Argument
+from celery_strategies.broker.models import CancelEffect, CancelledJob, JobRecord
 from celery_strategies.broker.operations.browse import MAX_BATCH_BYTES, StoredJob
 from celery_strategies.broker.operations.queries import get_subqueue_index
 from celery_strategies.broker.store import Store
@@ -33,27 +34,47 @@ class Edit(NamedTuple):
     #: Let a throttled job's ordered sequence wait as if the job were still there, or until ``end_holds``.
     holds: bool = False
 
-    def encode(self) -> tuple[Argument | None, ...]:
-        """Return the job's arguments for ``edit_jobs.lua``."""
-        job, record = self.job, self.job.record
-        source: tuple[Argument | None, ...]
-        if record:
-            seen = record.state.value if self.replacement is None else record.digest
-            source = None, record.reference, seen
-        else:
-            source = job.job_list and job.job_list.priority, None, job.raw
-        return job.queue, *source, self.replacement, self.queue, self.priority, int(self.holds)
+    def identify(self) -> tuple[Argument | None, ...]:
+        """Return the arguments with which ``_edits.lua`` finds the job."""
+        job = self.job
+        if job.record is None:
+            return job.queue, job.job_list and job.job_list.priority, None, job.raw
+        # A replacement was made from the whole record, so nothing in that may have changed.
+        seen = (
+            job.record.digest if self.replacement else f"{job.record.state.value} {job.fingerprint}"
+        )
+        return job.queue, None, job.record.reference, seen
 
 
-def apply_edits(store: Store, edits: Iterable[Edit]) -> Iterator[list[bool]]:
-    """Apply edits in order. After each script call, yield for each of its edits whether the job was still there."""
-    for batch in _split(edits):
-        arguments = chain.from_iterable(edit.encode() for edit in batch)
-        yield list(map(bool, store.run_script("edit_jobs", *arguments)))
-        store.return_jobs()
+def apply_edits(store: Store, batch: Sequence[Edit]) -> list[bool]:
+    """Apply a batch of edits in order, and return for each whether the job was still there."""
+    arguments = chain.from_iterable(
+        (*edit.identify(), edit.replacement, edit.queue, edit.priority, int(edit.holds))
+        for edit in batch
+    )
+    return list(map(bool, store.put_back("edit_jobs", *arguments)))
 
 
-def _split(edits: Iterable[Edit]) -> Iterator[list[Edit]]:
+def cancel_jobs(
+    store: Store, batch: Sequence[Edit], claimed_until: float | None
+) -> list[tuple[CancelEffect, CancelledJob | None]]:
+    """Cancel the jobs of a batch of edits. Return the effect on each, and the job if it has ended.
+
+    Workers leave it to the caller to report those jobs, until the Unix time *claimed_until*.
+    """
+    arguments = chain.from_iterable((*edit.identify(), int(edit.holds)) for edit in batch)
+    replies = store.run_script("cancel_jobs", claimed_until and 1000 * claimed_until, *arguments)
+    results = []
+    for edit, (effect, *stored) in zip(batch, replies, strict=True):
+        ended = None
+        if stored:
+            reference, record = stored
+            ended = CancelledJob.from_record(JobRecord.parse(reference, record, edit.job.raw))
+        results.append((CancelEffect(effect.decode()), ended))
+    return results
+
+
+def split_edits(edits: Iterable[Edit]) -> Iterator[list[Edit]]:
     """Yield batches of edits whose cost is bounded."""
     batch: list[Edit] = []
     size = depth = 0

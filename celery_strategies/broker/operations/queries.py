@@ -222,7 +222,7 @@ def count_due(store: Store, queue: str, now: float) -> int:
 
 
 def count_unreported(store: Store, queue: str) -> int:
-    """Return the number of a queue's failed jobs that no worker has taken through Celery's failure path yet."""
+    """Return the number of a queue's failed and cancelled jobs that Celery has not been told of yet."""
     return store.connection.execute("ZCARD", store.keys.unreported(queue))
 
 
@@ -231,11 +231,16 @@ def is_classifying(store: Store, queues: Sequence[str]) -> bool:
     return any(execute_batched(store, [("EXISTS", store.keys.classifier(each)) for each in queues]))
 
 
-def get_revoke_expiries(store: Store, task_ids: Sequence[str]) -> list[float]:
-    """Return for each task id until when it is revoked, or 0."""
+def get_revoke_times(store: Store, task_ids: Sequence[str]) -> dict[str, float]:
+    """Return the Unix time of the last revoke, for those of some task ids that have one."""
     encoded = [task_id.encode(errors="replace") for task_id in task_ids]
     scores = store.connection.execute("ZMSCORE", store.keys.revoked, *encoded) if encoded else ()
-    return [float(score or 0) for score in scores]
+    return {task_id: float(score) for task_id, score in zip(task_ids, scores, strict=True) if score}
+
+
+def get_revoke_horizon(store: Store, queue: str) -> float:
+    """Return the Unix time after which each revoke has searched all of a queue."""
+    return float(store.connection.execute("ZSCORE", store.keys.revoke_horizons, queue) or "inf")
 
 
 def get_queue_options(store: Store) -> dict[str, QueueOptions]:

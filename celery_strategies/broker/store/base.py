@@ -111,7 +111,7 @@ class BaseStore:
         while references := self.connection.execute("LRANGE", self.keys.outbox, 0, 9):
             arguments: dict[bytes, tuple[Argument, Argument]] = dict.fromkeys(references, ("", ""))
             for each in self.read_records(references):
-                arguments[each.reference] = each.digest, each.render(for_kombu=True)
+                arguments[each.reference] = each.digest, each.render()
             flat = (value for name, values in arguments.items() for value in (name, *values))
             self.run_script("return_jobs", *flat)
 

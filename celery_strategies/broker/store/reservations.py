@@ -11,6 +11,7 @@ from typing import Any
 
 from celery_strategies.broker.models import (
     Admission,
+    CancelledJob,
     DeliveryTag,
     Disposal,
     Envelope,
@@ -21,6 +22,7 @@ from celery_strategies.broker.models import (
     Placement,
     QueueSpec,
     RaisedError,
+    RecordState,
     RequeueReason,
     Reservation,
     StoredReservation,
@@ -118,7 +120,7 @@ class ReservationOperations(BaseStore):
             paused_tasks,
             tenant,
             reference,
-            record is not None and "revoked" in record.fields,
+            record is not None and "cancelled" in record.fields,
         )
 
     def acquire_limits(
@@ -198,9 +200,9 @@ class ReservationOperations(BaseStore):
             False if the reservation has ended, so that the job must not start.
         """
         removed = self.connection.execute("HDEL", self.keys.worker(tag.worker_id), tag.encode())
-        return bool(removed or self._get_reservation(tag))  # The second recognizes a repeated call.
+        return bool(removed or self.get_reservation(tag))  # The second recognizes a repeated call.
 
-    def _get_reservation(self, tag: DeliveryTag) -> StoredReservation | None:
+    def get_reservation(self, tag: DeliveryTag) -> StoredReservation | None:
         """Return a reservation, or None if it has ended."""
         encoded = self.connection.execute("HGET", self.keys.worker(tag.worker_id), tag.slot)
         reservation = encoded and StoredReservation.parse(encoded)
@@ -280,14 +282,16 @@ class ReservationOperations(BaseStore):
         arguments = (reason, FailureCause.REPORTED.value, 1, name, traceback, stats_entry)
         return bool(self.run_script("fail_job", tag.encode(), *arguments, int(with_arguments)))
 
-    def claim_failure(self, queues: Iterable[str], claim_ms: int) -> Failure | None:
-        """Claim a failed job that has not taken Celery's failure path. Each new claim lasts twice as long."""
+    def claim_report(self, queues: Iterable[str], claim_ms: int) -> Failure | CancelledJob | None:
+        """Claim a failed or cancelled job that Celery has not been told of. Each new claim lasts twice as long."""
         # Before the call, so that a slow reply cannot make the fetch seem later than it was.
         now = time.time()
-        reply = self.run_script("claim_failure", now * 1000, claim_ms, *queues)
+        reply = self.run_script("claim_report", now * 1000, claim_ms, *queues)
         if not reply:
             return None
         record, now_ms = JobRecord.parse(*reply[:3]), reply[3]
+        if record.state is RecordState.CANCELLED:
+            return CancelledJob.from_record(record)
         failure = record.fields["failure"]
         return Failure(
             record.fields["queue"],
@@ -296,21 +300,30 @@ class ReservationOperations(BaseStore):
             record.render(),
             failure["reason"],
             FailureCause(failure["cause"]),
-            failure["attempts"],
+            record.fields["reports"],
             failure["started"],
             now - (now_ms + 1 - record.tag.fetched_at_us // 1000) / 1000,  # Rounded to the past.
         )
 
-    def confirm_failure(self, failure: Failure, disposal: Disposal = Disposal.KEEP) -> None:
-        """Record that a claimed failed job has taken the failure path, and optionally delete the record."""
-        self.run_script("confirm_failure", failure.reference, failure.tag.encode(), disposal.value)
+    def confirm_report(
+        self, job: Failure | CancelledJob, disposal: Disposal = Disposal.KEEP
+    ) -> None:
+        """Record that Celery has been told of a claimed job. A cancelled one is deleted, whatever *disposal* says."""
+        if isinstance(job, CancelledJob):
+            self.run_script("confirm_report", job.reference, job.cancelled_at, None)
+        else:
+            self.run_script("confirm_report", job.reference, job.tag.encode(), disposal.value)
+
+    def check_cancelled(self, tag: DeliveryTag, *, will_publish: bool = False) -> bool:
+        """Return whether a running job is cancelled. If not, it *will_publish* its retry or its next steps, or not."""
+        return bool(self.run_script("check_cancelled", tag.encode(), int(will_publish)))
 
     def get_reserved_message(self, tag: DeliveryTag) -> tuple[Envelope | None, bool]:
         """Return a reserved message (None if the reservation has ended), and whether it was acked early.
 
         The second result is also True if the reservation has ended.
         """
-        reservation = self._get_reservation(tag)
+        reservation = self.get_reservation(tag)
         records = self.read_records([reservation.reference.encode()] if reservation else [])
         envelope = next((json.loads(each.render()) for each in records), None)
         key = self.keys.worker(tag.worker_id)

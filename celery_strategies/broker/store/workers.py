@@ -13,10 +13,10 @@ from celery_strategies.broker.constants import UNREGISTER_BATCH_SIZE
 from celery_strategies.broker.models import (
     DeliveryTag,
     HeartbeatReply,
-    JobRecord,
     JobStage,
     LockState,
     QueueOptions,
+    QueueSpec,
     RecoveredJobs,
     StoredReservation,
     WorkerInfo,
@@ -24,6 +24,11 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.store.base import PAGE_SIZE, BaseStore
 from celery_strategies.utils import batched
+
+#: How many revoked ids Redis keeps. A small server keeps fewer.
+MAX_REVOKED_IDS = 50_000
+#: In how many queues a revoke looks for messages.
+MAX_SEARCHED_QUEUES = 50
 
 
 class WorkerOperations(BaseStore):
@@ -158,32 +163,20 @@ class WorkerOperations(BaseStore):
         """Release a worker's single active consumer locks, and return the queues whose lock it held."""
         return [queue.decode() for queue in self.run_script("release_locks", worker_id, *queues)]
 
-    def revoke(
-        self, task_ids: Sequence[str], ttl: int, max_ids: int, *, renew: bool = True
-    ) -> None:
-        """Revoke the jobs with these ids: those that have a record, and those published before *ttl* has passed.
+    def revoke(self, task_ids: Sequence[object], queues: Sequence[QueueSpec] = ()) -> None:
+        """Cancel the jobs that have been published under these ids so far. See ``lua/jobs/_revokes.lua``.
 
         Args:
-            task_ids: The jobs.
-            ttl: In seconds.
-            max_ids: Beyond this number, or fewer on a small server, the ids that expire first are forgotten.
-            renew: False for ids that were only learned from others, which must not keep each other's revokes alive.
+            task_ids: Anything that Celery accepts as an id.
+            queues: The queues whose newest messages to search.
         """
-        for page in batched((str(each).encode(errors="replace") for each in task_ids), PAGE_SIZE):
-            self.run_script("revoke", ttl, max_ids, int(renew), *page)
-
-    def is_revoked(self, task_id: str, reference: bytes) -> bool:
-        """Return whether a running job is revoked: in its record, or by its id in case Redis has lost the record."""
-        record = self.connection.execute("HGET", self.keys.records, reference)
-        member = task_id.encode(errors="replace")
-        expires_at = self.connection.execute("ZSCORE", self.keys.revoked, member)
-        is_marked = record and "revoked" in JobRecord.parse(reference, record, b"").fields
-        return bool(is_marked) or float(expires_at or 0) > time.time()
-
-    def get_revoked(self) -> list[str]:
-        """Return the task ids whose revoke has not expired."""
-        members = dict(self.scan_items("ZSCAN", self.keys.revoked)).items()
-        return [each.decode() for each, expires_at in members if float(expires_at) > time.time()]
+        # The caller's clock, because the caller is often the producer too.
+        revoked_at = time.time()
+        searched = queues[:MAX_SEARCHED_QUEUES]
+        priorities = json.dumps({name: "".join(map(str, steps)) for name, steps in searched})
+        encoded = (str(task_id).encode(errors="replace") for task_id in task_ids)
+        for page in batched(encoded, PAGE_SIZE):
+            self.run_script("revoke", revoked_at, MAX_REVOKED_IDS, priorities, *page)
 
     def publish_events(self, events: Iterable[tuple[str, str]]) -> None:
         """Publish (channel, message) pairs with Pub/Sub, without waiting for a reply. Channels get the key prefix."""

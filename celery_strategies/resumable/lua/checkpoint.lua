@@ -25,6 +25,12 @@ local function is_tenant_restricted(reservation)
   end
 end
 
+-- Return whether the job's id was revoked during this run. That is all that shows if Redis has lost the job's record.
+local function is_revoked_since_fetch()
+  local _, _, fetched_at_us = reservations.parse_tag(tag)
+  return (tonumber(call('ZSCORE', keys.revoked, task_id)) or 0) > fetched_at_us / 1e6
+end
+
 local reservation = reservations.find(tag)
 local job = reservation and reservations.get_job(reservation)
 if job and properties ~= '' and number > (reservation.checkpoint or 0) then
@@ -36,7 +42,7 @@ end
 -- A missing reservation alone proves nothing: if Redis has lost data, the running copy may be the only one.
 if not job and call('SISMEMBER', keys.requeued((reservations.parse_tag(tag))), tag) == 1 then
   return { models.Verdict.REQUEUED }
-elseif job and job.revoked or (tonumber(call('ZSCORE', keys.revoked, task_id)) or 0) > clock.now_seconds then
+elseif job and job.cancelled or not job and is_revoked_since_fetch() then
   return { models.Verdict.CANCEL }
 elseif not job then
   return { models.Verdict.LOST }

@@ -67,6 +67,11 @@ function unique.release(claim)
   end
 end
 
+-- Free the key of a cancelled job, so that it absorbs no later call.
+function unique.on_cancelled(job)
+  unique.release(job.unique)
+end
+
 -- Record that the job of a key waits in a queue, and restart the key's time to live, which begins after `delay_ms`.
 function unique.set_queued(key, queue, delay_ms)
   local hash, ttl_ms = keys.unique(key), TTL_MS + math.ceil(delay_ms or 0)
@@ -90,11 +95,10 @@ function unique.on_recorded(job, claim)
   end
 end
 
--- Note that a job has entered one of Kombu's lists. No later call could replace its message there, or see
--- that it is revoked.
+-- Note that a job has entered one of Kombu's lists. No later call could replace its message there.
 function unique.on_listed(job, list)
   local key, hash = unique.find(job.unique)
-  if key and (job.revoked or select(3, unique.parse(job.unique)) == 'debounce') then
+  if key and select(3, unique.parse(job.unique)) == 'debounce' then
     unique.delete(key)
   elseif key then
     call('HSET', hash, 'list', list, 'listed_at', clock.now_ms)

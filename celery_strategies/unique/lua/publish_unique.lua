@@ -8,6 +8,7 @@ local generations = require_lazily('generations')
 local jobs = require('jobs')
 local layout = require('layout')
 local messages = require('messages')
+local revokes = require('revokes')
 local stats = require('stats')
 local unique = require('unique')
 
@@ -42,9 +43,9 @@ end
 -- Return whether the holder is revoked, or its record was deleted from outside.
 local function is_void()
   if ref then
-    return not holder or holder.revoked
+    return not holder or holder.cancelled
   end
-  return (tonumber(call('ZSCORE', keys.revoked, id)) or 0) > math.min(clock.now_seconds, (listed_at or 0) / 1000)
+  return revokes.is_pending(holder_queue, id, ((listed_at or 0) - CLOCK_TOLERANCE_MS) / 1000)
 end
 
 -- Return whether a job holds the key that is not revoked, and is running or still going to run.

@@ -37,9 +37,11 @@ from celery_strategies.worker.pools.greenlet_bridge import (
     suspend_until_done,
 )
 from celery_strategies.worker.pools.offload import (
+    call_off_loop,
     offload_backends,
     offload_publishing,
     publish_off_loop,
+    publisher_threads,
 )
 from celery_strategies.worker.pools.threads import CancellableDelivery, CancellablePool
 
@@ -158,6 +160,11 @@ class AsyncDelivery(CancellableDelivery):
     def publish_retry(self, publish: Callable[[], object]) -> object:
         """Publish in a thread, since an outage of Redis would otherwise block the event loop."""
         return publish_off_loop(self.request.app, partial(super().publish_retry, publish))
+
+    def check_cancelled(self, *, will_publish: bool = False) -> bool:
+        """Ask in a thread, for the same reason."""
+        check = partial(super().check_cancelled, will_publish=will_publish)
+        return call_off_loop(publisher_threads, check)
 
     def run_coroutine(self, job: coroutines.CoroutineJob) -> object:
         """Start a coroutine and return its result. Both time limits cancel it; the hard one also stops waiting."""

@@ -217,7 +217,7 @@ class SlotPool(BasePool, Generic[Handle]):
         ):
             return 0
         backlog = sum(store.count_backlog(*each).queued for each in queues)
-        return self.table.count_busy() + backlog + self.table.worker.has_unreported_failures
+        return self.table.count_busy() + backlog + self.table.worker.has_unreported_jobs
 
     # Celery's pool interface
 

@@ -187,14 +187,15 @@ class ProcessPool(SlotPool[Child]):
         """Copy the children's running jobs and counters to ``celery.worker.state``."""
         super().sync_worker_state()
         jobs = filter(None, map(self.get_running_job, list(self.slots.values())))
-        active = {job.request.id: job.request for job in jobs}
+        running = [job.request for job in jobs]
+        active = {request.id: request for request in running}
         # Nothing is cleared, because in a warm shutdown another thread may be looking for a job to terminate.
         worker_state.requests.update(active)
         for task_id in worker_state.requests.keys() - active.keys():
             worker_state.requests.pop(task_id, None)
         for requests in (worker_state.active_requests, worker_state.reserved_requests):
-            requests.update(active.values())
-            requests.intersection_update(active.values())
+            requests.update(running)
+            requests.intersection_update(running)
         totals = {name: count for name, count in self.table.get_start_counts().items() if count}
         worker_state.total_count.clear()
         worker_state.total_count.update(totals)
@@ -248,13 +249,18 @@ class ProcessPool(SlotPool[Child]):
         If Celery records a failure or a retry, also sets the slot's stats entry and, for a failure, ``job.failure``.
         """
         request, events = job.request, record_events(job.request)
+        is_terminated = child.job_id in child.sent_signal and child.exceeded_time_limit is None
+        if not is_terminated and self._is_cancelled_in_redis(child):
+            # Celery would fail or retry the job. Redis ends it instead of putting it back.
+            job.should_requeue = True
+            return
         if (limit := child.exceeded_time_limit) is not None:
             # Celery's own pool calls both, in this order.
             request.on_failure(info := capture_exception(TimeLimitExceeded(limit)))
             request.on_timeout(False, limit)
         elif signum := child.sent_signal.get(child.job_id):
             # Until the main thread has announced a cancellation, Celery would take this for a revoke.
-            if not self._was_cancelled(child, request):
+            if not self._was_ended_by_shutdown(child, request):
                 request.on_failure(capture_exception(Terminated(-signum)))
             return
         else:
@@ -272,6 +278,14 @@ class ProcessPool(SlotPool[Child]):
             child.state.stats_entry = encode_stats_entry("failed", request.type, runtime)
             # The traceback would show only the main process.
             job.failure = describe_failure(info)._replace(traceback="")
+
+    def _is_cancelled_in_redis(self, child: Child) -> bool:
+        """Return whether Redis says that a dead child's job is cancelled. An outage must not delay its report."""
+        if time.monotonic() < self.table.worker.heartbeat_at + self.settings.stale_after / 2:
+            with suppress(*REDIS_ERRORS):
+                tag = DeliveryTag(self.context.worker_id, child.index, child.job_id)
+                return self.context.store.check_cancelled(tag)
+        return False
 
     def _read_properties(self, child: Child, request: Request) -> dict[str, object]:
         """Return what the job of a dead child has saved, if Celery may retry the job and Redis can be reached."""
@@ -313,7 +327,7 @@ class ProcessPool(SlotPool[Child]):
         elif job is None or child.report_error:
             reason = f"worker lost, and cannot record the outcome: {truncate_line(repr(child.report_error))}"
             store.fail_job(tag, reason, FailureCause.WORKER_LOST, started=True)
-        elif self._was_cancelled(child, job.request):
+        elif self._was_ended_by_shutdown(child, job.request):
             pass  # Unregistering the worker settles all such jobs, in their order.
         elif not job.request.acknowledged:
             super().on_job_lost(tag)
@@ -325,7 +339,7 @@ class ProcessPool(SlotPool[Child]):
         else:
             store.ack(tag, stats_entry=child.state.stats_entry)
 
-    def _was_cancelled(self, child: Child, request: Request) -> bool:
+    def _was_ended_by_shutdown(self, child: Child, request: Request) -> bool:
         """Return whether a cold shutdown has ended a child's job, for which Celery records no failure."""
         was_signalled = child.job_id in child.sent_signal and child.exceeded_time_limit is None
         is_cold = was_signalled or worker_state.should_terminate

@@ -141,7 +141,9 @@ class ProcessConsumer(TaskConsumer):
         if state.soft_deadline <= time.monotonic():
             delivery.has_soft_timed_out = True
             delivery.request.on_timeout(True, delivery.time_limits.soft)
-        elif not delivery.is_tracing:
+        elif delivery.is_tracing:
+            delivery.is_interrupted_by_revoke = True
+        else:
             return
         if not defer(SoftTimeLimitExceeded):
             raise SoftTimeLimitExceeded

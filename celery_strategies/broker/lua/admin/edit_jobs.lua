@@ -1,11 +1,13 @@
 -- Remove jobs, and enqueue their replacements. A job that has changed since the caller read it is skipped.
 -- ARGV: prefix, then for each job (see Edit in editing.py): queue, priority, reference (empty for a job in Kombu's
---   list), what the caller has seen (the record's state or digest, or else the message), replacement (empty to delete),
+--   list), what the caller has seen (see _edits.lua), replacement (empty to delete),
 --   destination queue (empty to run the job now), destination priority, 1 to leave an emptied subqueue in
 --   the index
 -- Returns: for each job, 1 if it was removed, else 0
 -- Safe to repeat: the second call finds none of the jobs.
+local cancelled_jobs = require('cancelled_jobs')
 local classifier = require('classifier')
+local edits = require('edits')
 local finished = require('finished')
 local jobs = require('jobs')
 local messages = require('messages')
@@ -18,21 +20,11 @@ local ARGUMENTS_PER_JOB = 8
 -- Take a job from its place, and return its record, or nil if it has changed. The second result is true if the job had
 -- stopped its ordered sequence.
 local function take(queue, priority, ref, seen)
-  if ref == '' then
-    local is_removed = commands.call_list('LREM', keys.kombu_list(queue, priority), -1, seen) == 1
-    return is_removed and jobs.create(queue, priority, seen, messages.decode(seen)) or nil
-  end
-  local job = jobs.get(ref)
-  if not job or seen ~= job.state and seen ~= jobs.get_digest(job) then
-    return nil
-  elseif job.state == models.RecordState.QUEUED then
-    subqueues.remove(job)
-  elseif job.state == models.RecordState.SCHEDULED then
-    jobs.unfile(job)
-  elseif job.state == models.RecordState.OUTBOX then
-    call('LREM', keys.outbox, 1, ref)
-  else
+  local job = edits.find(queue, priority, ref, seen)
+  if job and job.state and not jobs.is_waiting(job) then
     return job, finished.unlist(job)
+  elseif job then
+    subqueues.take(job, true)
   end
   return job
 end
@@ -57,8 +49,12 @@ end
 local function replace(old, has_stopped, message, destination, priority)
   local envelope, tenant = messages.decode(message), ids.parse_subqueue(old.subqueue)
   local job = jobs.create(destination ~= '' and destination or old.queue, priority, message, envelope)
-  job.subqueue, job.unsorted, job.revoked = tenant, old.unsorted, job.revoked or old.revoked
-  if destination == '' then
+  job.subqueue = tenant
+  job.unsorted = old.unsorted
+  job.cancelled = old.cancelled
+  if job.cancelled then -- It was revoked after the caller had read it.
+    cancelled_jobs.add(job)
+  elseif destination == '' then
     run_now(job, envelope, old.subqueue)
   elseif has_stopped and (queues.get_options(job.queue) or {}).stop_at_failure then
     -- As a retry that is due, the job blocks its sequence in all priorities until it is fetched.

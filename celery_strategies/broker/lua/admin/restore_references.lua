@@ -20,6 +20,8 @@ local function is_in_place(job)
       and fair_share.get_score(job.queue, job.priority, job.subqueue)
   elseif job.state == models.RecordState.OUTBOX then
     return call('LPOS', keys.outbox, job.ref)
+  elseif job.state == models.RecordState.CANCELLED then
+    return call('ZSCORE', keys.unreported(job.queue), job.ref)
   end
   return reservations.find(job.tag)
 end
@@ -36,6 +38,8 @@ local function restore(job)
     end
   elseif job.state == models.RecordState.OUTBOX then
     classifier.enqueue_due(job)
+  elseif job.state == models.RecordState.CANCELLED then
+    jobs.request_report(job)
   else
     local reason = 'worker lost: the reservation of the job was deleted from Redis'
     failed_jobs.add(job, job, { reason = reason, cause = models.FailureCause.WORKER_LOST, started = true })

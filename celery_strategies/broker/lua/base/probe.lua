@@ -8,7 +8,7 @@
 local COMMANDS = [[
   GETDEL, HRANDFIELD 1, ZRANDMEMBER 1, ZADD GT 1 a,
   EXISTS, GET, INCR, MGET, PERSIST, PEXPIRE 1, PTTL, SET 1, TYPE, UNLINK,
-  LINDEX 0, LLEN, LPUSH a, LRANGE 0 0, LREM 1 a, LTRIM 0 0, RPOP, RPUSH a, SADD a, SISMEMBER a, SMEMBERS, SREM a,
+  LINDEX 0, LLEN, LRANGE 0 0, LREM 1 a, LTRIM 0 0, RPOP, RPUSH a, SADD a, SISMEMBER a, SMEMBERS, SREM a,
   HDEL a, HEXISTS a, HGET a, HGETALL, HINCRBY a 1, HINCRBYFLOAT a 1, HKEYS, HLEN, HMGET a, HSCAN 0, HSET a 1,
   HSETNX a 1, ZCARD, ZCOUNT 0 1, ZINCRBY 1 a, ZLEXCOUNT - +, ZPOPMIN, ZRANGE 0 0, ZRANGEBYLEX - +, ZRANGEBYSCORE 0 1,
   ZREM a, ZREMRANGEBYRANK 0 0, ZREMRANGEBYSCORE 0 1, ZREVRANGE 0 0, ZREVRANGEBYSCORE 1 0, ZREVRANK a, ZSCAN 0, ZSCORE a
@@ -33,5 +33,8 @@ for command, text in COMMANDS:gmatch('(%u+)([^,]*)') do
   try(command, keys.probe, unpack(arguments))
   try('DEL', keys.probe)
 end
+try('LPUSH', keys.probe, 'a')
+try('LSET', keys.probe, 0, 'a') -- Unlike the others, this needs the key.
+try('DEL', keys.probe)
 try('TIME')
 return refused

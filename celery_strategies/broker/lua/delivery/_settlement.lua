@@ -47,7 +47,7 @@ end
 
 -- Delete a reservation, and release its limits and its hold on a single-active queue. A job that has not `started` is
 -- refunded to its rate limits and to its tenant's share (but see UNSTARTED_JOBS_PER_TURN). A started job is charged for
--- its run time if the queue shares by time.
+-- its run time if the queue shares by time. A cancelled job that the script has put back ends instead.
 function settlement.release(reservation, started)
   local worker_id, slot = reservations.parse_tag(reservation.tag)
   hooks.notify('on_released', reservation)
@@ -56,6 +56,10 @@ function settlement.release(reservation, started)
   if reservation.detached and reservation.ordered then
     local tenant = ids.parse_subqueue(reservation.subqueue)
     subqueues.resume_sequence(reservation.queue, reservation.priority, tenant, reservation.tag)
+  end
+  local job = reservation.cancelled and jobs.get(reservation.job)
+  if job and job.cancelled and jobs.is_waiting(job) then
+    require('cancelled_jobs').end_waiting(job)
   end
 end
 
@@ -76,6 +80,7 @@ function settlement.detach(reservation)
     subqueue = reservation.subqueue,
     unique = reservation.unique,
     checkpoint = reservation.checkpoint,
+    cancelled = reservation.cancelled,
     ordered = is_awaited,
     detached = true,
   })

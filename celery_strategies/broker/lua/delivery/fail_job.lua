@@ -15,7 +15,7 @@ if not reservation then
   return 0
 end
 local may_keep = ARGV[9] ~= '0'
-local is_kept = may_keep or subqueues.stops_at_failure(reservation)
+local is_kept = may_keep or reservation.cancelled or subqueues.stops_at_failure(reservation)
 local job = is_kept and reservations.get_job(reservation)
 if job then
   local failure = { reason = reason, cause = ARGV[4], started = started, error = ARGV[6], traceback = ARGV[7] }
@@ -26,4 +26,4 @@ else
   stats.record(reservation.queue, ARGV[8], reservation.subqueue)
 end
 settlement.release(reservation, started)
-return job and { reservation.queue, reason } or 1
+return job and job.failure and { reservation.queue, reason } or 1

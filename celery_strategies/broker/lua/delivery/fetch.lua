@@ -91,6 +91,7 @@ local function reserve_next(fetch)
     job.unsorted = true
   end
   reservation.job, job.state, job.tag = job.ref, models.RecordState.RUNNING, reservation.tag
+  reservation.cancelled = job.cancelled and true
   local record = jobs.save(job)
   hooks.notify('on_reserved', job, reservation)
   local turn_field, turn = strategies.record_start(fetch, position, reservation)

@@ -40,4 +40,4 @@ if job then
   end
 end
 settlement.release(reservation, started)
-return failure and { reservation.queue, failure } or 1
+return job and job.failure and { reservation.queue, failure } or 1

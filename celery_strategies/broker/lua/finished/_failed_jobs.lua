@@ -2,8 +2,8 @@
 --   reason, cause (FailureCause in `models`), started, and optionally error and traceback
 --   stops     true if the job has stopped its ordered sequence. Such a job is never dropped.
 --   redacted  true if it was kept only for that, without its arguments
---   attempts  how often a slot has claimed it for Celery's failure path
 local budget = require('budget')
+local cancelled_jobs = require_lazily('cancelled_jobs')
 local finished = require('finished')
 local hooks = require('hooks')
 local jobs = require('jobs')
@@ -11,12 +11,10 @@ local messages = require('messages')
 local reservations = require('reservations')
 local stats = require('stats')
 local subqueues = require_lazily('subqueues')
+local superseded = require('superseded')
 local workers = require('workers')
 
 local failed_jobs = {}
-
--- The lowest integer that a score can hold exactly. Adding a time in microseconds leaves it in the past on any clock.
-local LONG_AGO = -2 ^ 53
 
 -- Return the record of a failed job, or nil if the reference is that of no such job.
 function failed_jobs.get(ref)
@@ -53,23 +51,42 @@ function failed_jobs.keep(job, is_reported)
   end
 end
 
--- Give up on the failure path for a batch of a queue's failed jobs. Returns whether there were any.
+-- Return the record of a failed or cancelled job, or nil if the reference is that of no such job.
+function failed_jobs.get_reportable(ref)
+  local job = jobs.get(ref)
+  return job and (job.failure or job.cancelled_at) and job or nil
+end
+
+-- Note that Celery has been told of such a job, or never will be. A cancelled job is then deleted.
+function failed_jobs.end_report(job)
+  if job.failure then
+    failed_jobs.keep(job, true)
+  else
+    jobs.delete(job.ref)
+  end
+end
+
+-- Give up on the reports of a batch of a queue's failed and cancelled jobs. Returns whether there were any.
 function failed_jobs.abandon_reports(queue, batch_size)
   local refs = call('ZRANGE', keys.unreported(queue), 0, batch_size - 1)
   for _, ref in ipairs(refs) do
     call('ZREM', keys.unreported(queue), ref)
-    local job = failed_jobs.get(ref)
+    local job = failed_jobs.get_reportable(ref)
     if job then
-      failed_jobs.keep(job, true)
+      failed_jobs.end_report(job)
     end
   end
   return #refs > 0
 end
 
 -- Keep a reserved job as failed, and count the failure, by default without a run time. Unless the
--- cause is 'reported', the job waits for a slot to take Celery's failure path: see claim_failure.lua. The caller must
--- still release the reservation.
+-- cause is 'reported', the job waits for a slot to take Celery's failure path: see claim_report.lua. The caller must
+-- still release the reservation. A job that was cancelled ends as such instead.
 function failed_jobs.add(reservation, job, failure, stats_entry)
+  if job.cancelled then
+    job.has_failed = failure.cause == models.FailureCause.REPORTED or nil
+    return cancelled_jobs.add(job)
+  end
   local queue, worker_id, message = job.queue, reservations.parse_tag(job.tag), jobs.get_message(job)
   budget.spend(message)
   if (stats_entry or '') ~= '' then
@@ -81,20 +98,21 @@ function failed_jobs.add(reservation, job, failure, stats_entry)
   end
   hooks.notify('on_ended', reservation, true)
   failure.stops = subqueues.stops_at_failure(reservation) or nil
-  job.failure, job.worker, job.revoked = failure, workers.get_info(worker_id).name or worker_id, nil
+  job.failure = failure
+  job.worker = workers.get_info(worker_id).name or worker_id
   job.size = #message + #(job.properties or '') + #failure.reason + #(failure.traceback or '')
   if failure.redacted then
     redact(job)
   end
   jobs.file(job, models.RecordState.FAILED, clock.precise_ms)
+  superseded.watch(job)
   if failure.stops then
     subqueues.stop_sequence(job, ids.failure(job.ref))
   end
   if failure.cause == models.FailureCause.REPORTED then
     failed_jobs.keep(job, true)
   else
-    -- The score is when the job may be claimed, which is at once. The current time keeps the order of the failures.
-    call('ZADD', keys.unreported(queue), LONG_AGO + clock.now_us, job.ref)
+    jobs.request_report(job)
     finished.trim(queue)
   end
 end

@@ -5,6 +5,7 @@ local messages = require('messages')
 local reservations = require('reservations')
 local retention = require('retention')
 local subqueues = require_lazily('subqueues')
+local superseded = require('superseded')
 local workers = require('workers')
 
 local finished = {}
@@ -28,7 +29,10 @@ end
 function finished.unlist(job)
   retention.set_kind(job, nil)
   jobs.unfile(job)
-  call('ZREM', keys.unreported(job.queue), job.ref)
+  if job.failure then
+    call('ZREM', keys.unreported(job.queue), job.ref)
+    superseded.unwatch(job)
+  end
   delete_if_abandoned(job.queue)
   return job.failure
     and job.failure.stops
@@ -119,7 +123,7 @@ function finished.add_success(job)
       names = { unpack(names, 1, 4) }
     end
   end
-  job.size, job.worker, job.revoked = finished.strip(job, envelope, names), info.name, nil
+  job.size, job.worker, job.cancelled = finished.strip(job, envelope, names), info.name, nil
   jobs.file(job, models.RecordState.SUCCEEDED, clock.precise_ms)
   finished.keep(job, 'succeeded', info.keep_succeeded)
 end

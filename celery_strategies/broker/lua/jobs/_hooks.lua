@@ -9,6 +9,7 @@
 --   on_restarting(job)               the job has started, and waits to start over
 --   on_returning(job)                its message is about to be written for Kombu's list
 --   on_listed(job, list)             that message is in the list, and the record is about to be deleted
+--   on_cancelled(job)                the job is cancelled, although it may still run
 --   on_deleted(job)                  the job can never start again
 local hooks = {}
 
@@ -29,6 +30,12 @@ function hooks.on_recorded(job, envelope)
   if hooks.has_claim(envelope) then
     require('unique').on_recorded(job, envelope[constants.UNIQUE_FIELD])
   end
+end
+
+-- Note that a decoded message, which stays in Kombu's list, will never run.
+function hooks.on_message_revoked(envelope)
+  local claim = envelope[constants.UNIQUE_FIELD]
+  hooks.notify('on_cancelled', { unique = type(claim) == 'string' and claim })
 end
 
 -- Do the features' periodic work for a queue.

@@ -13,18 +13,26 @@
 --   front           true if it leaves the outbox for the front of that list
 --   unknown_since   since when only workers that do not know its task have fetched it (ms)
 --   failure, worker, kind, size   see _failed_jobs.lua and _retention.lua
+--   cancelled       a CancelReason in `models`, if the job must not run again: see _cancelled_jobs.lua
+--   cancelled_at    when such a job has ended (microseconds, as text)
+--   has_failed      true if Celery had recorded the failure of such a job by then
+--   reports         how often a slot has claimed a failed or cancelled job, to tell Celery
+--   superseded      true if a later job with the same id, task and tenant has succeeded
 -- These fields are changes to the message, which JobRecord in `models` applies:
 --   redelivered_at  when the job has returned after a start (ms)
 --   properties      JSON with the job's checkpoint and the times of its back-off
 --   merged          true if the message is that of a later call of a debounced job
---   revoked         true if the job must not start, or must stop at its next checkpoint
 --
 -- Both hashes have a job under its reference, which in Lua is the field `ref`. That is the task id. Ids repeat, as in a
 -- retry. So if the id is taken, the reference is '<id>\0<stamp>', and the sorted set `repeats` lists it.
 local hooks = require('hooks')
 local messages = require('messages')
+local revokes = require('revokes')
 
 local jobs = {}
+
+-- The lowest integer that a score can hold exactly. Adding a time in microseconds leaves it in the past on any clock.
+local LONG_AGO = -2 ^ 53
 
 -- Return text that sorts after every earlier result.
 local function get_stamp()
@@ -32,15 +40,8 @@ local function get_stamp()
   return ('%s%04d'):format(clock.now_us, this_call.stamps)
 end
 
--- Return whether a revoke applies to a message. It does even after its expiry if the message was published before.
-local function is_revoked(task_id, envelope)
-  local expires_at = tonumber(call('ZSCORE', keys.revoked, task_id))
-  local sent_at = expires_at and tonumber(envelope.properties[constants.SENT_AT_PROPERTY])
-  return expires_at and math.min(clock.now_seconds, sent_at or math.huge) < expires_at
-end
-
 -- Store a message, and return its new record. The caller must give the job a place, which saves the record. `envelope`
--- is the decoded message. `task_id` is by default the message's own.
+-- is the decoded message. `task_id` is by default the message's own. The record of a revoked message is `cancelled`.
 function jobs.create(queue, priority, message, envelope, task_id)
   task_id = task_id or messages.read_id(message, envelope)
   local job = { ref = task_id, queue = queue, priority = '' .. priority }
@@ -52,7 +53,7 @@ function jobs.create(queue, priority, message, envelope, task_id)
   end
   local crashes = tonumber(envelope.properties[constants.CRASHES_PROPERTY]) or 0
   job.crashes = crashes > 0 and crashes < math.huge and crashes or nil
-  job.revoked = is_revoked(task_id, envelope) or nil
+  job.cancelled = revokes.covers(queue, task_id, envelope) and models.CancelReason.REVOKED or nil
   hooks.on_recorded(job, envelope)
   return job
 end
@@ -90,6 +91,19 @@ function jobs.get_id(job)
   return job.ref:match('^%Z*')
 end
 
+-- Return whether a job waits to start or to resume.
+function jobs.is_waiting(job)
+  return job.state == models.RecordState.QUEUED
+    or job.state == models.RecordState.SCHEDULED
+    or job.state == models.RecordState.OUTBOX
+end
+
+-- Ask a slot to tell Celery of a failed or cancelled job: at once, or after `claimed_until` (ms) unless the caller has.
+function jobs.request_report(job, claimed_until)
+  -- The score is when the job may be claimed. The current time keeps the order of the reports.
+  call('ZADD', keys.unreported(job.queue), claimed_until or LONG_AGO + clock.now_us, job.ref)
+end
+
 -- Return a job's message. It is empty if it was deleted from outside, so that a slot keeps the job as failed.
 function jobs.get_message(job)
   return call('HGET', keys.messages, job.ref) or ''
@@ -102,7 +116,7 @@ end
 
 -- Return whether a job's message alone would not describe the job.
 function jobs.has_changes(job)
-  return job.redelivered_at or job.properties or job.merged or job.revoked
+  return job.redelivered_at or job.properties or job.merged or job.cancelled
 end
 
 -- Return a digest that changes with a job's record and its message. JobRecord.digest is the Python side.

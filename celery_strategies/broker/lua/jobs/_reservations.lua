@@ -21,9 +21,12 @@
 --   waits          see _permits.lua
 --   charged_at     when the job has last used a turn to keep its slot (ms); see _preemption.lua
 --   suspect, isolated   see admit_suspect.lua
+--   cancelled      true if the record is, so that ending a reservation need not read that
+--   has_successor  see check_cancelled.lua
 -- Until the job is acked early, the worker's hash also has a field that is named by the delivery tag.
 local hooks = require('hooks')
 local jobs = require('jobs')
+local superseded = require('superseded')
 
 local reservations = {}
 
@@ -102,7 +105,11 @@ end
 -- field `keep_succeeded` is above 0, return its record, which the caller must pass to finished.add_success().
 function reservations.end_job(reservation, stats_entry, keep_succeeded)
   hooks.notify('on_ended', reservation)
-  local is_kept = keep_succeeded and keep_succeeded ~= '0' and stats_entry:find('^%d+ succeeded:')
+  local has_succeeded = stats_entry and stats_entry:find('^%d+ succeeded:')
+  if has_succeeded then
+    superseded.mark_earlier(reservation)
+  end
+  local is_kept = has_succeeded and keep_succeeded and keep_succeeded ~= '0'
   local job = is_kept and not ids.parse_broadcast_queue(reservation.queue) and reservations.get_job(reservation)
   if not job then
     jobs.delete(reservation.job)

@@ -1,6 +1,7 @@
 -- Give new messages their records, and sort them by tenant. Producers write only to Kombu's lists, so that stock
 -- producers keep working.
 local budget = require('budget')
+local cancelled_jobs = require_lazily('cancelled_jobs')
 local fair_share = require('fair_share')
 local jobs = require('jobs')
 local messages = require('messages')
@@ -30,6 +31,7 @@ end
 
 -- A batch has the jobs of one call that are bound for the back of their tenants' subqueues:
 --   queue, priority, options
+--   cancelled         the number of messages that were revoked, and go to no subqueue
 --   lists, by_tenant  an array of references for each tenant: in the order of their first ones, and by its name
 
 -- Push a batch's references, record their weights and limits, list new tenants in the index, and empty the batch.
@@ -58,6 +60,10 @@ local function add(batch, message)
   local envelope = messages.decode(message)
   local tenant, weight, retried_in = messages.read_headers(envelope, batch.options)
   local job = jobs.create(queue, priority, message, envelope)
+  if job.cancelled then
+    batch.cancelled = batch.cancelled + 1
+    return cancelled_jobs.add(job)
+  end
   job.state, job.subqueue, job.unsorted = models.RecordState.QUEUED, tenant, not batch.options.tenant_header or nil
   jobs.save(job)
   local is_returning = retried_in and retried_in == ids.sequence(queue, priority, tenant)
@@ -115,12 +121,12 @@ function classifier.classify(queue, priority, options, batch_size)
     return 0
   end
   local source = keys.kombu_list(queue, priority)
-  local batch = { queue = queue, priority = priority, options = options, lists = {}, by_tenant = {} }
+  local batch = { queue = queue, priority = priority, options = options, cancelled = 0, lists = {}, by_tenant = {} }
   local count = fill_batch(batch, source, batch_size)
   flush(batch)
   if count > 0 then
     commands.call_list('LTRIM', source, '0', from_end(count + 1))
-    subqueues.adjust_size(queue, count)
+    subqueues.adjust_size(queue, count - batch.cancelled)
   end
   return count
 end

@@ -22,7 +22,9 @@ local function get_eta(envelope, now_ms)
     return nil
   end
   local is_special = type(headers[constants.SEQUENCE_HEADER]) == 'string' or hooks.has_claim(envelope)
-  if is_special or type(headers.id) ~= 'string' or call('ZSCORE', keys.revoked, headers.id) then
+  if is_special or type(headers.id) ~= 'string' then
+    return nil
+  elseif envelope[constants.REVOKED_FIELD] or call('ZSCORE', keys.revoked, headers.id) then
     return nil
   end
   return eta_ms

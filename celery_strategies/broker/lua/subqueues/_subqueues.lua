@@ -276,4 +276,18 @@ function subqueues.unlist_if_empty(queue, priority, subqueue)
   subqueues.remove_tenant_if_idle(queue, priority, tenant)
 end
 
+-- Take a waiting job from its place, if it has one. With `holds`, an emptied subqueue stays in the index.
+function subqueues.take(job, holds)
+  if job.state == models.RecordState.QUEUED then
+    subqueues.remove(job)
+    if not holds then
+      subqueues.unlist_if_empty(job.queue, job.priority, job.subqueue)
+    end
+  elseif job.state == models.RecordState.SCHEDULED then
+    jobs.unfile(job)
+  elseif job.state == models.RecordState.OUTBOX then
+    call('LREM', keys.outbox, 1, job.ref)
+  end
+end
+
 return subqueues

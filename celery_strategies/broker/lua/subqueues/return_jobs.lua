@@ -10,7 +10,7 @@ for i = 2, #ARGV, 3 do
   local job = jobs.get(ref)
   local is_waiting = job and job.state == models.RecordState.OUTBOX
   if is_waiting and jobs.get_digest(job) ~= digest then
-    break -- The job was just revoked. The caller reads it again, and the others must stay behind it.
+    break -- The job has just changed. The caller reads it again, and the others must stay behind it.
   end
   call('LREM', keys.outbox, 1, ref)
   if is_waiting then

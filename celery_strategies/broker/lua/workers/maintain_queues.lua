@@ -42,7 +42,7 @@ end
 limits.unblock_changed()
 call('ZREMRANGEBYSCORE', keys.paused_tasks, '-inf', clock.now_ms)
 call('ZREMRANGEBYSCORE', keys.tenant_overrides, '-inf', clock.now_ms)
-call('ZREMRANGEBYSCORE', keys.revoked, '-inf', clock.now_seconds - constants.REVOKE_GRACE)
+call('ZREMRANGEBYSCORE', keys.revoked, '-inf', clock.now_seconds - constants.REVOKE_TTL)
 local stalled_ms, has_swept = {}, false
 for i = 2, #ARGV, 2 do
   local queue = ARGV[i]

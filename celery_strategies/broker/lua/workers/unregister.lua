@@ -107,10 +107,10 @@ local function settle(reservation, job, stage)
     if reason then
       local details = { reason = reason, cause = models.FailureCause.WORKER_LOST, started = true }
       failed_jobs.add(reservation, job, details)
-      failed = failed + 1
+      failed = failed + (job.cancelled and 0 or 1)
     else
       settlement.requeue_front(reservation, job)
-      requeued = requeued + 1
+      requeued = requeued + (job.cancelled and 0 or 1)
       if only_if_stale then -- The job may still be running: see checkpoint.lua.
         call('SADD', keys.requeued(worker_id), reservation.tag)
         call('PEXPIRE', keys.requeued(worker_id), clock.DAY_MS)

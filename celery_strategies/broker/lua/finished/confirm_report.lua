@@ -1,12 +1,13 @@
--- Record that a failed job has taken Celery's failure path.
--- ARGV: prefix, reference, the delivery tag of the failure, what becomes of the job (Disposal in `models`)
+-- Record that Celery has been told of a failed or cancelled job.
+-- ARGV: prefix, reference, the delivery tag of the failure or the record's `cancelled_at`, what becomes of a failed job
+--   (Disposal in `models`)
 -- Returns: nil
 -- Safe to repeat: the second call changes nothing.
 local failed_jobs = require('failed_jobs')
 local finished = require('finished')
 
-local job = failed_jobs.get(ARGV[2])
-if not job or job.tag ~= ARGV[3] then
+local job = failed_jobs.get_reportable(ARGV[2])
+if not job or (job.cancelled_at or job.tag) ~= ARGV[3] then
   return -- An operator has retried or deleted the job.
 end
 call('ZREM', keys.unreported(job.queue), job.ref)
@@ -15,5 +16,5 @@ if ARGV[4] == models.Disposal.DELETE then
 elseif ARGV[4] == models.Disposal.DELETE_ARGUMENTS then
   failed_jobs.remove_arguments(job)
 else
-  failed_jobs.keep(job, true)
+  failed_jobs.end_report(job)
 end

@@ -1,0 +1,36 @@
+"""Tell which messages without a record a ``revoke()`` covers. ``lua/jobs/_revokes.lua`` explains the rule."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from celery_strategies.admin.models import Job
+from celery_strategies.broker.constants import FIRST_SENT_AT_PROPERTY, SENT_AT_PROPERTY
+from celery_strategies.broker.operations import queries
+from celery_strategies.broker.operations.browse import parse_envelope
+from celery_strategies.broker.store import Store
+from celery_strategies.utils import is_number
+
+
+def mark_revoked(store: Store, jobs: Sequence[Job]) -> list[Job]:
+    """Return the jobs, with ``is_revoked`` set for those that a worker will cancel as soon as it sees them."""
+    times = queries.get_revoke_times(store, [job.id for job in jobs if not job.stored.record])
+    return [
+        replace(job, is_revoked=True)
+        if not job.stored.record and job.id in times and is_revoked(store, job, times[job.id])
+        else job
+        for job in jobs
+    ]
+
+
+def is_revoked(store: Store, job: Job, revoked_at: float) -> bool:
+    """Return whether the revoke of a job's id, at a Unix time in seconds, covers the job."""
+    properties = parse_envelope(job.stored.raw).get("properties")
+    if not isinstance(properties, dict):
+        return False
+    if is_number(first_sent_at := properties.get(FIRST_SENT_AT_PROPERTY)) and not job.attempts:
+        return first_sent_at < revoked_at
+    sent_at = properties.get(SENT_AT_PROPERTY)
+    horizon = queries.get_revoke_horizon(store, job.queue)
+    return is_number(sent_at) and sent_at < revoked_at <= horizon

@@ -1,0 +1,32 @@
+-- Cancel jobs. A job that has changed since the caller read it is skipped.
+-- ARGV: prefix, until when the caller claims the reports of the jobs (Unix ms; optional), then for each job: the four
+--   arguments of edits.find(), 1 to leave an emptied subqueue in the index
+-- Returns: for each job, {CancelEffect in `models`}, and after ENDED the reference and the record
+-- Safe to repeat: the second call finds no waiting job, and a claim whose reply is lost expires.
+local cancelled_jobs = require('cancelled_jobs')
+local edits = require('edits')
+local subqueues = require('subqueues')
+
+local ARGUMENTS_PER_JOB = 5
+local claimed_until = tonumber(ARGV[2])
+
+-- Cancel one job, and return its part of the reply.
+local function cancel(queue, priority, ref, seen, holds)
+  local job = edits.find(queue, priority, ref, seen)
+  if not job then
+    return { models.CancelEffect.MISSED }
+  elseif job.state == models.RecordState.RUNNING then
+    local reservation = cancelled_jobs.mark_running(job, models.CancelReason.CANCELLED) or {}
+    return { reservation.has_successor and models.CancelEffect.MARKED_LATE or models.CancelEffect.MARKED }
+  end
+  job.cancelled = models.CancelReason.CANCELLED
+  subqueues.take(job, holds == '1')
+  cancelled_jobs.add(job, claimed_until)
+  return { models.CancelEffect.ENDED, job.ref, call('HGET', keys.records, job.ref) }
+end
+
+local results = {}
+for i = 3, #ARGV, ARGUMENTS_PER_JOB do
+  table.insert(results, cancel(unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)))
+end
+return results

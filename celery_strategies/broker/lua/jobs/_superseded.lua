@@ -1,0 +1,63 @@
+-- Apps make task ids from the keys of rows, and publish a job again after its failure. Once that has succeeded, the old
+-- failure is superseded. Retrying it along with other failed jobs would do the work twice.
+--
+-- The sorted set `failed_ids` lists the failed jobs that are not superseded, by tenant and reference. So the cost of a
+-- success does not grow with the other jobs that have its id.
+local budget = require_lazily('budget')
+local jobs = require('jobs')
+local messages = require('messages')
+
+local superseded = {}
+
+-- How many failures one success marks. The next success of the id continues.
+local MAX_MARKED = '1000'
+
+-- Return what precedes the references of a tenant in `failed_ids`, for a record or a reservation.
+local function get_prefix(job)
+  return ids.parse_subqueue(job.subqueue) .. '\0'
+end
+
+-- Let a later success find a failed job.
+function superseded.watch(job)
+  call('ZADD', keys.failed_ids, '0', get_prefix(job) .. job.ref)
+end
+
+-- Undo watch().
+function superseded.unwatch(job)
+  call('ZREM', keys.failed_ids, get_prefix(job) .. job.ref)
+end
+
+-- Return a job's task, and the time of its publication if that is known.
+local function describe(job)
+  local message = jobs.get_message(job)
+  local envelope = messages.decode(message)
+  budget.spend(message)
+  return messages.read_task(envelope), tonumber(envelope.properties[constants.SENT_AT_PROPERTY])
+end
+
+-- Mark the earlier jobs that have the same id, task and tenant as a reserved job that has succeeded.
+function superseded.mark_earlier(reservation)
+  local prefix = get_prefix(reservation)
+  local first = prefix .. reservation.job:match('^%Z*')
+  local members = call('ZRANGEBYLEX', keys.failed_ids, '[' .. first, '(' .. first .. '\1', 'LIMIT', '0', MAX_MARKED)
+  if first ~= prefix .. reservation.job then
+    table.insert(members, first) -- The job that had the id when this one arrived may still run, and fail later.
+  end
+  local task, sent_at
+  for _, member in ipairs(members) do
+    local job = budget.has_remaining() and jobs.get(member:sub(#prefix + 1))
+    if job and get_prefix(job) == prefix then
+      if not task then
+        task, sent_at = describe({ ref = reservation.job })
+      end
+      local other_task, other_sent_at = describe(job)
+      if other_task == task and (other_sent_at or 0) <= (sent_at or math.huge) then
+        job.superseded = true
+        jobs.save(job)
+        superseded.unwatch(job)
+      end
+    end
+  end
+end
+
+return superseded

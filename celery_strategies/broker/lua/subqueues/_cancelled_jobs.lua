@@ -1,0 +1,44 @@
+-- Cancelled jobs. Whoever cancels a job, and wherever it is, it ends in add().
+--
+-- A waiting job ends at once. A running job is only marked. Its slot usually sees the mark and tells Celery itself. If
+-- the job is put back or fails instead, settlement.release() or failed_jobs.add() ends it.
+--
+-- The record of a cancelled job stays until Celery has been told: see claim_report.lua. Nothing counts or lists it.
+local hooks = require('hooks')
+local jobs = require('jobs')
+local reservations = require('reservations')
+local subqueues = require('subqueues')
+
+local cancelled_jobs = {}
+
+-- End a job whose field `cancelled` is set, and that has no place. Slots leave its report to the caller until
+-- `claimed_until`, a Unix time in milliseconds, if that is given.
+function cancelled_jobs.add(job, claimed_until)
+  hooks.notify('on_cancelled', job)
+  hooks.notify('on_deleted', job)
+  job.state = models.RecordState.CANCELLED
+  job.cancelled_at = clock.now_us
+  jobs.save(job)
+  jobs.request_report(job, claimed_until)
+end
+
+-- Take such a job from wherever it waits, and end it.
+function cancelled_jobs.end_waiting(job)
+  subqueues.take(job)
+  cancelled_jobs.add(job)
+end
+
+-- Mark a running job with a CancelReason. Returns its reservation, unless that was deleted from outside.
+function cancelled_jobs.mark_running(job, reason)
+  job.cancelled = reason
+  jobs.save(job)
+  hooks.notify('on_cancelled', job)
+  local reservation = reservations.find(job.tag)
+  if reservation then
+    reservation.cancelled = true
+    reservations.save(reservation)
+  end
+  return reservation
+end
+
+return cancelled_jobs

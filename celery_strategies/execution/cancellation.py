@@ -1,0 +1,114 @@
+"""Tell Celery that a job is cancelled: store its state, end its workflow, and send the signal and the event."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from celery import Celery, signals, states
+from celery.app.task import Context
+from celery.backends.redis import RedisBackend
+from celery.events.dispatcher import EventDispatcher
+from celery.exceptions import TaskRevokedError
+
+from celery_strategies.broker.models import CancelledJob, CancelReason, Disposal, Failure
+from celery_strategies.execution.failures import read_request, report_failure
+from celery_strategies.upstream.app import stores_results
+
+
+def find_steps(*signatures: object) -> Iterator[dict[str, Any]]:
+    """Yield the options of each job in some signatures, or in lists of them, that has an id already."""
+    pending = list(signatures)
+    while pending:
+        if isinstance(step := pending.pop(), list | tuple):
+            pending += step
+        elif isinstance(step, dict):
+            options = step.get("options") or {}
+            pending.append(options.get("link"))
+            if step.get("subtask_type"):
+                pending += map(step["kwargs"].get, ("tasks", "header", "body"))
+            elif options.get("task_id"):
+                yield options
+
+
+def end_later_steps(backend: Any, request: Any) -> None:
+    """Store ``REVOKED`` for the rest of a job's chain and for its callbacks, which Celery would leave pending."""
+    error = TaskRevokedError(CancelReason.CANCELLED.value)
+    for step in request.chain or ():
+        options = step.get("options") or {}
+        if options.get("chord"):  # The chain is a member of a chord, which waits for this step.
+            member = Context(options, id=options.get("task_id"), group=options.get("group_id"))
+            backend.mark_as_revoked(member.id, str(error), request=member)
+    for options in find_steps(request.chain, request.callbacks):
+        backend.store_result(options["task_id"], error, states.REVOKED, request=Context(options))
+
+
+def detach_workflow(request: Any) -> Context:
+    """Keep Celery's tracer from starting what follows a job. Return a copy of the request that still has it."""
+    original = Context(vars(request))
+    request.chain = request.callbacks = request.chord = None
+    return original
+
+
+def end_workflow_after_success(backend: Any, request: Any) -> None:
+    """End the workflow of a cancelled job that has succeeded, and so keeps its own result."""
+    end_later_steps(backend, request)
+    if not request.chord:
+        return
+    if isinstance(backend, RedisBackend):
+        reason = CancelReason.CANCELLED.value
+        backend.mark_as_revoked(request.id, reason, request=request, store_result=False)
+    else:  # Other backends would read the stored result, and start the body. So they never count this member.
+        end_later_steps(backend, Context(callbacks=[request.chord]))
+
+
+def store_cancellation(app: Celery, job: CancelledJob, request: Any) -> None:
+    """Store the states of a cancelled job and of its workflow."""
+    backend = get_backend(app, request)
+    error = TaskRevokedError(job.reason.value)
+    backend.store_result(str(request.id), error, states.REVOKED, request=request)
+    if not job.has_failed:  # Otherwise a chord would count the job twice.
+        end_later_steps(backend, request)
+        backend.mark_as_revoked(request.id, str(error), request=request, store_result=False)
+
+
+def announce_cancellation(app: Celery, request: Any, dispatcher: EventDispatcher | None) -> None:
+    """Send the signal ``task_revoked`` in this process, and the event of that name."""
+    task = app.tasks.get(request.task)
+    fields: dict[str, Any] = {"terminated": False, "signum": None, "expired": False}
+    signals.task_revoked.send(sender=task, request=request, **fields)
+    if dispatcher and (task is None or task.send_events):
+        dispatcher.send("task-revoked", uuid=str(request.id), **fields)
+
+
+def report_cancellation(app: Celery, job: CancelledJob, dispatcher: EventDispatcher | None) -> None:
+    """Store and announce a cancellation that has waited in Redis. A message that is not verified triggers nothing.
+
+    Raises:
+        Exception: Whatever the result backend raises.
+    """
+    if (verified := read_request(app, job.message)) is None:
+        return
+    _, request = verified
+    backend = get_backend(app, request)
+    has_workflow = request.chain or request.chord or request.callbacks
+    # A later job with this id may have run meanwhile, and not every backend protects its result.
+    is_outdated = stores_results(backend) and backend.get_state(str(request.id)) == states.SUCCESS
+    if has_workflow or not is_outdated:
+        store_cancellation(app, job, request)
+    announce_cancellation(app, request, dispatcher)
+
+
+def report_job(
+    app: Celery, job: Failure | CancelledJob, dispatcher: EventDispatcher | None
+) -> Disposal:
+    """Report a job that ``Store.claim_report`` has returned, and return what becomes of its record."""
+    if isinstance(job, Failure):
+        return report_failure(app, job, dispatcher)
+    report_cancellation(app, job, dispatcher)
+    return Disposal.DELETE
+
+
+def get_backend(app: Celery, request: Any) -> Any:
+    """Return the result backend of a job's task, or the app's if the task is unknown."""
+    return (app.tasks.get(request.task) or app).backend
