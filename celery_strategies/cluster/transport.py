@@ -40,7 +40,7 @@ from celery_strategies.cluster.stores import ClusterPartitions, copy_pauses, get
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.publishing.tenant import PARTITION_KEY_PROPERTY
 from celery_strategies.settings import CLUSTER_SCHEMES, Settings
-from celery_strategies.upstream.patches import counts_backlog
+from celery_strategies.upstream.patches import count_backlog, counts_backlog
 
 logger = logging.getLogger(__name__)
 
@@ -317,6 +317,8 @@ class Channel(_KombuChannel):
 
     def _size(self, queue: str) -> int:
         """Return the number of messages in all partitions of a queue."""
+        if (size := count_backlog(self, queue)) is not None:
+            return size
         return sum(self._call_in_partitions(queue, partial(super()._size, queue)))
 
     def _has_queue(self, queue: str, **kwargs: Any) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Sequence
+from itertools import chain
 from types import SimpleNamespace
 from typing import Any
 
@@ -26,43 +27,73 @@ from celery_strategies.upstream.worker import REVOKE_RETENTION
 logger = logging.getLogger(__name__)
 
 
-def count_due_jobs(channel: Any, queue: str) -> int | None:
+def count_jobs(channel: Any, queue: str) -> int | None:
     """Count a queue's waiting jobs, or return None if Redis refuses that, as an ACL may for another app.
 
-    A job whose ETA is still to come does not count, since a stock worker would have taken it out of the queue.
+    While the queue has a worker, its scheduled jobs do not count, since a stock worker would hold them.
     """
-    (stores, priorities), now = _locate(channel, queue), time.time()
+    stores, priorities = _locate(channel, queue)
     try:
-        return sum(
-            each.count_backlog(queue, priorities).queued + count_due(each, queue, now)
-            for each in stores
-        )
+        backlogs = [store.count_backlog(queue, priorities) for store in stores]
+        scheduled = sum(backlog.scheduled for backlog in backlogs)
+        if scheduled and any(store.has_worker(queue) for store in stores):
+            scheduled = sum(count_due(store, queue, time.time()) for store in stores)
     except ResponseError:
         return None
+    return scheduled + sum(backlog.queued for backlog in backlogs)
 
 
-def purge_hidden_jobs(channel: Any, queue: str, already_deleted: int) -> int:
-    """Delete the jobs of a queue that Kombu does not see, and return their number.
+def is_managed(channel: Any, queue: str) -> bool:
+    """Return whether a queue shows a trace of the package. No script runs, so other apps need no further permission."""
+    stores, priorities = _locate(channel, queue)
+    unknown = tuple(priority for priority in priorities if priority not in channel.priority_steps)
+    return any(has_own_keys(store, QueueSpec(queue, unknown)) for store in stores)
 
-    The audit log also counts those that Kombu has *already_deleted*. For a queue that shows no trace of the package,
-    no script runs, so an app that does not use it needs no further permission.
+
+def purge_queue(channel: Any, queue: str) -> int:
+    """Delete a queue's waiting jobs, except those that a stock worker would hold, and return their number.
 
     Raises:
         OperationalError: The connection failed.
     """
-    stores, priorities = _locate(channel, queue)
     try:
-        if not any(has_own_keys(each, QueueSpec(queue, priorities)) for each in stores):
-            return 0
-        deleted = sum(each.purge(queue, priorities) for each in stores)
-        if total := already_deleted + deleted:
-            actor, details = audit.Actor.for_current_user(), {"queue": queue, "changed": total}
-            audit.add_entry(
-                _borrow_store(channel, channel.global_keyprefix), actor, "purge", details
-            )
+        if deleted := _purge(channel, queue):
+            _audit(channel, "purge", queue, deleted)
     except channel.connection_errors as error:
         raise OperationalError(str(error)) from error
     return deleted
+
+
+def delete_queue(channel: Any, queue: str, *, if_empty: bool) -> bool:
+    """Do all that the deletion of a queue takes, except to unbind it. Return False if *if_empty* forbids it.
+
+    Raises:
+        OperationalError: The connection failed.
+    """
+    try:
+        if if_empty and count_jobs(channel, queue) != 0:
+            return False
+        # With if_empty, a job that has arrived since the count must stay.
+        deleted = 0 if if_empty else _purge(channel, queue)
+        _audit(channel, "delete queue", queue, deleted)
+    except channel.connection_errors as error:
+        raise OperationalError(str(error)) from error
+    return True
+
+
+def _purge(channel: Any, queue: str) -> int:
+    """Purge all partitions of a queue, and return the number of jobs deleted."""
+    stores, priorities = _locate(channel, queue)
+    if any(store.has_worker(queue) for store in stores):
+        return sum(store.purge_due(queue, priorities) for store in stores)
+    return sum(store.purge(queue, priorities) for store in stores)
+
+
+def _audit(channel: Any, action: str, queue: str, deleted: int) -> None:
+    """Record a change in the audit log."""
+    store = _borrow_store(channel, channel.global_keyprefix)
+    details = {"queue": queue, "changed": deleted}
+    audit.add_entry(store, audit.Actor.for_current_user(), action, details)
 
 
 def store_revokes(channel: Any, task_ids: Sequence[str]) -> None:
@@ -84,7 +115,7 @@ def _locate(channel: Any, queue: str) -> tuple[list[OperatorStore], tuple[int, .
     """Return the stores of a queue's partitions, and the priorities whose lists belong to it."""
     stores = _borrow_stores(channel, queue)
     used = get_used_priorities(current_app, queue, channel.priority_steps)
-    return stores, stores[0].keys.get_own_priorities(used)
+    return stores, stores[0].keys.get_own_priorities(sorted({*used, *channel.priority_steps}))
 
 
 def _borrow_stores(channel: Any, queue: str | None = None) -> list[OperatorStore]:
@@ -96,5 +127,15 @@ def _borrow_stores(channel: Any, queue: str | None = None) -> list[OperatorStore
 
 def _borrow_store(channel: Any, prefix: str) -> OperatorStore:
     """Return a store that can send single commands and scripts over a channel. It raises the errors of redis-py."""
-    connection: Any = SimpleNamespace(execute=get_plain_client(channel, prefix).execute_command)
+    client = get_plain_client(channel, prefix)
+
+    def execute(command: str, *arguments: object) -> object:
+        """Send a command. A store expects the flat reply of a scan, of which redis-py makes pairs."""
+        reply = client.execute_command(command, *arguments)
+        if command != "ZSCAN":
+            return reply
+        cursor, pairs = reply
+        return b"%d" % cursor, list(chain.from_iterable(pairs))
+
+    connection: Any = SimpleNamespace(execute=execute)
     return OperatorStore(connection, get_channel_keys(channel, prefix or "").names)

@@ -90,6 +90,13 @@ def override_queue_size(channel: Any, size: int) -> Iterator[None]:
         yield
 
 
+@contextmanager
+def hide_lists(channel: Any) -> Iterator[None]:
+    """Keep a Redis channel from deleting the lists of any queue inside the block."""
+    with override_item(vars(channel), "priority_steps", []):
+        yield
+
+
 def consume_priorities(channel: Any, priorities: Iterable[int]) -> None:
     """Make a Redis channel also fetch from the lists of these priorities. Other transports are unaffected.
 

@@ -16,7 +16,7 @@ Overridden on single objects, which other apps do not see:
   (``execution/tasks.py``, ``execution/coroutines.py``);
 * the worker, its consumer, and the handlers of its remote control (``worker/boot.py``, ``worker/slots.py``);
 * a stock worker's request (``worker/recorder.py``) and channel (``worker/selection.py``);
-* a producer and its channel, during one publish or ``queue_declare`` (``upstream/app.py``).
+* a producer and its channel, during one publish, ``queue_declare`` or ``queue_delete`` (``upstream/app.py``).
 
 A forked child also resets inherited state (:func:`reset_after_fork`). The mocks in ``testing/`` last for one test.
 """
@@ -45,7 +45,7 @@ from celery_strategies.errors import unsupported_broker
 from celery_strategies.settings import CLUSTER_SCHEMES, POOLS
 from celery_strategies.settings.loader import DEFAULTS_KEY
 from celery_strategies.strategies import STRATEGIES
-from celery_strategies.upstream.app import TaskSender, get_apps, override_queue_size
+from celery_strategies.upstream.app import TaskSender, get_apps, hide_lists, override_queue_size
 
 if TYPE_CHECKING:
     from celery.worker import WorkController
@@ -56,6 +56,7 @@ class When(Enum):
 
     IMPORT = "the package is imported"
     SETUP = "setup() is called"
+    REDIS_CHANNEL = "a channel to Redis is opened after setup()"
     UNIQUE_TASK = "a unique or debounced task is declared"
     ASYNC_TASK = "a slot is set up for an async def task"
     GREEN_POOL = "the gevent or eventlet pool starts"
@@ -95,6 +96,12 @@ PATCHES = {
             "queue_purge",
             "upstream.patches:_wrap_queue_purge",
         ),
+        # The same for the deletion of a queue.
+        Patch(
+            "kombu.transport.virtual.base:Channel",
+            "queue_delete",
+            "upstream.patches:_wrap_queue_delete",
+        ),
     ),
     When.SETUP: (
         # Also counts the jobs that workers have moved out of Kombu's lists.
@@ -107,6 +114,16 @@ PATCHES = {
         Patch("kombu.entity:Queue", "declare", "upstream.patches:_wrap_declare"),
         # A broadcast reaches only the workers that run. Results and ``terminate`` call this too.
         Patch("celery.app.control:Control", "revoke", "upstream.patches:_wrap_revoke"),
+        # Applies the next patch. That imports redis-py, which a process that never publishes must not pay for.
+        Patch(
+            "kombu.transport.virtual.base:Channel",
+            "__init__",
+            "upstream.patches:_wrap_channel_init",
+        ),
+    ),
+    When.REDIS_CHANNEL: (
+        # Health checks and exporters call this method directly.
+        Patch("kombu.transport.redis:Channel", "_size", "upstream.patches:_wrap_size"),
     ),
     When.UNIQUE_TASK: (
         # Only this method can return the result of an existing job.
@@ -248,22 +265,79 @@ def _wrap_existing_sender(app: Celery) -> None:
     vars(app.amqp)["send_task_message"] = send_task_message
 
 
+def _is_managed(channel: Any, queue: str) -> bool:
+    """Return whether a queue is on Redis, and may have jobs that Kombu does not see."""
+    return channel.connection.driver_type == "redis" and _load("publishing.hidden_jobs:is_managed")(
+        channel, queue
+    )
+
+
 def _wrap_queue_purge(queue_purge: Callable[..., int]) -> Callable[..., int]:
-    """Return a method that runs Kombu's purge and then, on Redis, ours, and that adds up the deleted jobs."""
+    """Return a method that runs our purge for our queues, and Kombu's for the others."""
 
     @wraps(queue_purge)
     def purge_all_jobs(channel: Any, queue: str, **options: object) -> int:
-        deleted = queue_purge(channel, queue, **options)
-        if channel.connection.driver_type != "redis":
-            return deleted
-        return deleted + _load("publishing.hidden_jobs:purge_hidden_jobs")(channel, queue, deleted)
+        if _is_managed(channel, queue):
+            return _load("publishing.hidden_jobs:purge_queue")(channel, queue)
+        return queue_purge(channel, queue, **options)
 
     return purge_all_jobs
+
+
+def _wrap_queue_delete(queue_delete: Callable[..., None]) -> Callable[..., None]:
+    """Return a method that deletes our queues itself, and leaves only their bindings to Kombu."""
+
+    @wraps(queue_delete)
+    def delete_with_jobs(
+        channel: Any, queue: str, if_unused: bool = False, if_empty: bool = False, **options: object
+    ) -> None:
+        # Kombu deletes nothing of a queue that was not declared on this connection.
+        is_declared = any(channel.state.queue_bindings(queue))
+        # Remote control deletes a queue after each call, and a closing channel deletes its subscriptions.
+        is_internal = queue.endswith(".pidbox") or "client" in options
+        if is_internal or not is_declared or not _is_managed(channel, queue):
+            queue_delete(channel, queue, if_unused, if_empty, **options)
+        elif _load("publishing.hidden_jobs:delete_queue")(channel, queue, if_empty=if_empty):
+            with hide_lists(channel):
+                queue_delete(channel, queue, if_unused, **options)
+
+    return delete_with_jobs
 
 
 def counts_backlog() -> bool:
     """Return whether a call of ``queue_declare`` from here counts the whole backlog."""
     return When.SETUP in applied and not _is_declaring.get()
+
+
+def count_backlog(channel: Any, queue: str | None) -> int | None:
+    """Return our count of a queue, or None if Kombu's own applies."""
+    if queue and counts_backlog() and channel.connection.driver_type == "redis":
+        return _load("publishing.hidden_jobs:count_jobs")(channel, queue)
+    return None
+
+
+def _wrap_channel_init(initialize: Callable[..., None]) -> Callable[..., None]:
+    """Return a constructor that patches the class of Redis channels once it is in use."""
+
+    @wraps(initialize)
+    def initialize_and_patch(channel: Any, *args: object, **options: object) -> None:
+        initialize(channel, *args, **options)
+        if channel.connection.driver_type == "redis":
+            apply_once(When.REDIS_CHANNEL)
+
+    return initialize_and_patch
+
+
+def _wrap_size(get_size: Callable[..., int]) -> Callable[..., int]:
+    """Return a method that gives our count of a queue."""
+
+    @wraps(get_size)
+    def get_whole_size(channel: Any, queue: str) -> int:
+        # A cluster's channel overrides the method, and calls this one for a single partition.
+        size = None if hasattr(channel, "get_key_prefixes") else count_backlog(channel, queue)
+        return get_size(channel, queue) if size is None else size
+
+    return get_whole_size
 
 
 def _wrap_queue_declare(queue_declare: Callable[..., object]) -> Callable[..., object]:
@@ -273,10 +347,7 @@ def _wrap_queue_declare(queue_declare: Callable[..., object]) -> Callable[..., o
     def declare_and_count(
         channel: Any, queue: str | None = None, *args: Any, **options: Any
     ) -> object:
-        is_counted = queue and counts_backlog() and channel.connection.driver_type == "redis"
-        size = (
-            _load("publishing.hidden_jobs:count_due_jobs")(channel, queue) if is_counted else None
-        )
+        size = count_backlog(channel, queue)
         with nullcontext() if size is None else override_queue_size(channel, size):
             return queue_declare(channel, queue, *args, **options)
 

@@ -31,6 +31,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import editing, queries
+from celery_strategies.broker.operations import store as operator_store
 from celery_strategies.broker.operations.browse import MessageReader, StoredJob
 from celery_strategies.broker.operations.editing import Edit, adopt, apply_edits, unadopt
 from celery_strategies.broker.scripts import load_library, load_script
@@ -96,7 +97,7 @@ def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
     monkeypatch.setattr(
         base, "load_library", lambda names: use_simulated_clock(load_library(names))
     )
-    for module in (queue_operations, reservation_operations, unique_operations):
+    for module in (operator_store, queue_operations, reservation_operations, unique_operations):
         monkeypatch.setattr(module, "time", store)
     for name in ("EDIT_BATCH_SIZE", "ADOPT_BATCH_SIZE"):  # So that a few jobs take several calls.
         monkeypatch.setattr(editing, name, 2)
@@ -174,6 +175,7 @@ class RandomRun(LongJobSimulation):
             self.set_weight: 1,
             self.classify: 1,
             self.purge: 0.5,
+            self.purge_due: 0.5,
             self.purge_tenant: 2,
             self.delete_or_move: 3,
             self.run_now: 1,
@@ -558,6 +560,15 @@ class RandomRun(LongJobSimulation):
         self.store.return_jobs()
         jobs = self.model.select(State.QUEUED, queue) + self.model.select(State.SCHEDULED, queue)
         self.record_purge(jobs, self.store.purge(queue, batch_size=self.random.randint(1, 3)))
+
+    def purge_due(self) -> None:
+        queue = self.draw_queue()
+        self.store.return_jobs()
+        now = self.model.now
+        jobs = [job for job in self.model.select(State.SCHEDULED, queue) if job.due_at <= now]
+        queued = self.model.select(State.QUEUED, queue)
+        jobs += [job for job in queued if job.eta <= now and not job.saved_state]
+        self.record_purge(jobs, self.store.purge_due(queue, batch_size=self.random.randint(1, 3)))
 
     def purge_tenant(self) -> None:
         """Delete a tenant's jobs just after limits have unblocked their first waiters."""

@@ -22,6 +22,7 @@ def test_queue_declare_counts_all_partitions(
             primary.client.config_set("maxmemory", int(is_full))
         with app.connection() as connection:
             assert connection.default_channel.queue_declare("jobs", passive).message_count == 39
+            assert connection.default_channel._size("jobs") == 39
     finally:
         for primary in cluster.get_primaries():
             primary.client.config_set("maxmemory", 0)

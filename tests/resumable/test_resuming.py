@@ -512,6 +512,18 @@ def test_the_lock_of_a_job_that_has_yielded_ends_with_the_job(locked, make_worke
     assert "".join(locked.order) == "abbb"
 
 
+def test_a_purge_beside_a_worker_spares_a_job_that_has_yielded(app, locked, make_worker):
+    worker = make_worker()
+    locked.delay("a")
+    worker.step()
+    deploy(worker)
+    locked.delay("b")
+    worker = make_worker()
+    assert app.control.purge() == 1
+    run_out(worker)
+    assert "".join(locked.order) == "aaa"
+
+
 def test_a_reset_ends_the_backoff_of_a_job_that_keeps_its_lock(task, clock, make_worker, command):
     @task
     @limit(to=1, name="api")

@@ -219,6 +219,16 @@ def end_by_failed_job(jobs, web1, redis, job_id):
     jobs.store.fail_job(web1.fetch().tag, "a reason", FailureCause.INVALID)
 
 
+def end_by_purge(jobs, web1, redis, job_id):
+    jobs.store.unregister("web1")
+    jobs.app.control.purge()
+
+
+def end_by_purge_when_due(jobs, web1, redis, job_id):
+    jobs.run_now(JobSelector())
+    jobs.app.control.purge()
+
+
 def end_by_move_and_purge(jobs, web1, redis, job_id):
     jobs.move(JobSelector(), "other", create=True)
     Client(jobs.app).store.purge("other")
@@ -226,7 +236,8 @@ def end_by_move_and_purge(jobs, web1, redis, job_id):
 
 ENDINGS = {
     "delete": lambda jobs, *_: jobs.delete(JobSelector()),
-    "purge": lambda jobs, *_: jobs.app.control.purge(),
+    "purge": end_by_purge,
+    "purge when due": end_by_purge_when_due,
     "move and purge": end_by_move_and_purge,
     "revoke": end_by_revoke,
     "rollback": end_by_rollback,

@@ -1,13 +1,16 @@
-"""Celery's own ways to purge delete every waiting job, wherever a worker has put it."""
+"""Celery's own ways to purge or delete a queue remove what they do on stock, wherever a worker has put the jobs."""
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 
 import pytest
 from kombu import Connection, Queue
 
+from celery_strategies import Backoff, Client, debounce, unique
+from tests.support.waiting import wait_until
 from tests.support.worker import project_environment
 
 
@@ -107,3 +110,147 @@ def test_other_transports_are_unaffected():
     with Connection("memory://") as connection:
         connection.Producer().publish("body", routing_key="purged")
         assert connection.default_channel.queue_purge("purged") == 1
+
+
+def delete(app, *, declare=True, **options):
+    with app.connection() as connection:
+        queue = app.amqp.queues["jobs"](connection.default_channel)
+        if declare:
+            queue.declare()
+        queue.delete(**options)
+
+
+def purge_entity(app):
+    with app.connection() as connection:
+        Queue("jobs")(connection).purge()
+
+
+REMOVALS = {"purge": lambda app: app.control.purge(), "Queue.purge": purge_entity, "delete": delete}
+
+
+def test_reminders_are_spared_beside_a_busy_worker_and_deleted_without_one(
+    app, redis, send, log, start_worker, stock
+):
+    app.conf.update(worker_prefetch_multiplier=1, strategies_fair_share=True)
+    send("seen", countdown=3600)
+    send("busy", "jobs", "work", 600)
+    worker = start_worker(stock=stock)
+    log.wait(1)
+    send("unseen", countdown=3600)
+    if stock:
+        send("prefetched")
+        wait_until(lambda: redis.client.hlen("unacked") == 3, "the worker can prefetch no more")
+    send("a b c", tenant="acme")
+    assert app.control.purge() == 3
+    send("d e", tenant="acme")
+    delete(app)
+    worker.end(signal.SIGQUIT)
+    assert log.read() == ["busy"]
+    delete(app, if_empty=True)
+    delete(app, declare=False)
+    assert app.control.purge() == (3 if stock else 2)
+
+
+@pytest.mark.parametrize("removal", REMOVALS)
+@pytest.mark.parametrize("fair_share", [False, True])
+def test_a_job_that_is_not_due_stays_although_no_slot_has_seen_it(
+    app, clock, send, log, make_worker, removal, fair_share
+):
+    app.conf.broker_transport_options = {"global_keyprefix": "app:"}
+    worker = make_worker(strategies_fair_share=fair_share)
+    send("seen", countdown=4)
+    send("due", countdown=1)
+    send("busy", "jobs", "work", 1)
+    worker.drain()
+    for name in ("sorted", "new"):
+        worker.run_sidecar()
+        send("flood", tenant="acme")
+        send(name, countdown=5, tenant="acme")
+        send("flood", countdown=1, priority=3)
+    clock.advance(2)
+    REMOVALS[removal](app)
+    worker.finish()
+    worker.run_for(clock, 4)
+    assert log.read() == ["busy", "seen", "sorted", "new"]
+
+
+@pytest.mark.parametrize("tenants", [0, 1, 150])
+def test_a_purge_gets_past_more_reminders_than_fit_in_a_batch(app, send, make_worker, tenants):
+    worker = make_worker(strategies_fair_share=bool(tenants))
+    for number in range(300):
+        send("reminder", countdown=3600, tenant=tenants and f"t{number % tenants}")
+    for number in range(300):
+        send("flood", tenant=tenants and f"t{number % tenants}")
+    worker.run_sidecar()
+    assert app.control.purge() == 300
+    assert Client(app).get_backlog("jobs").total == 300
+
+
+def test_an_ordered_retry_stays_first_in_its_group(app, clock, send, log, make_worker):
+    worker = make_worker(strategies_group_mode="fifo")
+    group = {"headers": {"group_key": "acme"}}
+    send("retried", "jobs", "again", 1, **group)
+    send("behind", **group)
+    worker.drain()
+    assert app.control.purge() == 1
+    send("later", **group)
+    worker.run_for(clock, 1)
+    assert log.read() == ["retried", "retried", "later"]
+
+
+def test_a_job_that_has_backed_off_stays(app, clock, make_worker):
+    starts = []
+
+    @app.task(name="call", shared=False, lazy=False)
+    def call(name):
+        starts.append(name)
+        if len(starts) == 1:
+            raise Backoff(2)
+
+    worker = make_worker()
+    call.delay("first")
+    call.delay("second")
+    worker.drain()
+    assert app.control.purge() == 1
+    worker.run_for(clock, 4)
+    assert starts == ["first", "first"]
+
+
+@pytest.mark.parametrize("is_seen", [False, True])
+def test_only_the_spared_jobs_keep_their_keys(app, make_worker, is_seen):
+    @app.task(name="sync", shared=False, lazy=False)
+    @unique()
+    def sync(account): ...
+
+    @app.task(name="index", shared=False, lazy=False)
+    @debounce(60)
+    def index(account): ...
+
+    worker = make_worker()
+    spared = [sync.apply_async([1], countdown=60).id, index.delay(1).id]
+    if is_seen:
+        worker.drain()
+    purged = sync.delay(2).id
+    assert app.control.purge() == 1
+    assert [sync.delay(1).id, index.delay(1).id] == spared
+    assert sync.delay(2).id != purged
+
+
+def test_a_stopping_worker_still_protects_reminders(app, send, log, start_worker, stock):
+    send("reminder", countdown=3600)
+    send("busy", "jobs", "work", 600)
+    worker = start_worker(stock=stock)
+    log.wait(1)
+    worker.process.terminate()
+    wait_until(lambda: "Warm shutdown" in worker.log(), "it has got the signal")
+    wait_until(lambda: not Client(app).get_snapshot().queues["jobs"].consumers, "it is stopping")
+    assert app.control.purge() == 0
+    worker.crash()
+
+
+@pytest.mark.usefixtures("backlog")
+def test_deleting_a_queue_deletes_its_backlog_unless_it_must_be_empty(app):
+    delete(app, if_empty=True)
+    assert Client(app).get_backlog("jobs").total == 4
+    delete(app)
+    assert Client(app).get_backlog("jobs").total == 0

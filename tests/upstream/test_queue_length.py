@@ -15,6 +15,7 @@ CALLS = {
     "channel": lambda connection: connection.default_channel.queue_declare("jobs").message_count,
     "passive": lambda connection: connection.default_channel.queue_declare("jobs", True)[1],
     "entity": lambda connection: Queue("jobs")(connection).queue_declare().message_count,
+    "_size": lambda connection: connection.default_channel._size("jobs"),
     "qsize": lambda connection: connection.SimpleQueue("jobs").qsize(),
 }
 
@@ -36,7 +37,7 @@ def backlog(request, app, send, make_worker):
     send("second sorted", tenant="acme")
     send("scheduled", countdown=3600)
     worker.drain()
-    worker.stop()
+    return worker
 
 
 def count(app, call="channel"):
@@ -53,7 +54,13 @@ def test_every_job_counts_that_is_due(app, clock, backlog, send, call):
     assert count(app, call) == 4
 
 
-@pytest.mark.parametrize("call", ["channel", "passive", "entity"])
+@pytest.mark.parametrize("call", CALLS)
+def test_scheduled_jobs_count_once_the_last_worker_has_left(app, backlog, call):
+    backlog.stop()
+    assert count(app, call) == 3
+
+
+@pytest.mark.parametrize("call", ["channel", "passive", "entity", "_size"])
 def test_a_full_redis_is_counted(app, redis, backlog, call):
     redis.client.config_set("maxmemory", 1)
     try:
@@ -84,9 +91,11 @@ def test_a_job_that_a_worker_holds_for_its_eta_does_not_count(app, send, log, st
     setup(app)
     send("scheduled", countdown=3600)
     send("now")
-    start_worker(stock=stock)
+    worker = start_worker(stock=stock)
     log.wait(1)
-    assert count(app) == 0
+    assert {count(app, call) for call in CALLS.keys() - {"passive", "qsize"}} == {0}
+    worker.end()
+    assert {count(app, call) for call in CALLS} == {1}
 
 
 def test_other_transports_and_users_without_scripts_get_kombus_count(app, redis):

@@ -174,12 +174,15 @@ def find_used_queues(store: Store, queues: Sequence[QueueSpec]) -> set[str]:
 
 
 def has_own_keys(store: Store, queue: QueueSpec) -> bool:
-    """Return whether a queue has keys that Kombu's purge has left."""
+    """Return whether a queue has options, keys of this package, or messages in the lists of its priorities."""
     keys, name = store.keys, queue.name
     templates = (each for each in get_templates().values() if PARAMETER.findall(each) == ["queue"])
     own_keys = [keys.format(each, name) for each in templates]
     try:
-        return bool(store.connection.execute("EXISTS", *own_keys, *keys.kombu_lists([queue])))
+        return bool(
+            store.connection.execute("EXISTS", *own_keys, *keys.kombu_lists([queue]))
+            or store.connection.execute("HEXISTS", keys.queues, name)
+        )
     except ResponseError:  # An ACL may forbid these keys to an app that does not use the package.
         return False
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import partial
 
 from kombu import Connection
 
@@ -20,6 +22,9 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.store.base import PAGE_SIZE
 from celery_strategies.utils import batched
+
+#: Workers move jobs during a purge, so it looks again. It must also end while producers keep publishing.
+MAX_PURGE_PASSES = 3
 
 
 class OperatorStore(Store):
@@ -89,6 +94,51 @@ class OperatorStore(Store):
             if not deleted and not freed:
                 return total
             total += deleted
+
+    def has_worker(self, queue: str) -> bool:
+        """Return whether a queue has a worker, even one that is stopping, or dead and not yet recovered."""
+        return bool(self.run_script("has_worker", queue))
+
+    def purge_due(
+        self,
+        queue: str,
+        priorities: Collection[int] = ALL_PRIORITIES,
+        batch_size: int = PURGE_BATCH_SIZE,
+    ) -> int:
+        """Like :meth:`purge`, but spare the jobs that are not due yet, and those that have yielded or backed off."""
+        now_ms = time.time() * 1000
+        total = 0
+        for _ in range(MAX_PURGE_PASSES):
+            self.return_jobs()
+            deleted = sum(self._purge_due_in_batches(queue, priorities, now_ms, batch_size))
+            if not deleted:
+                break
+            total += deleted
+        return total
+
+    def _purge_due_in_batches(
+        self, queue: str, priorities: Iterable[int], now_ms: float, batch_size: int
+    ) -> Iterator[int]:
+        """Read each waiting job once, in the direction in which workers move them. Yield the numbers deleted."""
+        run = partial(self.run_script, "purge_due", queue, now_ms)
+        read = batch_size
+        while read:
+            deleted, read = run(batch_size, "scheduled")
+            yield deleted
+        for priority in priorities:
+            left = self.connection.execute("LLEN", self.keys.kombu_list(queue, priority))
+            while left:
+                deleted, read = run(min(left, batch_size), "list", priority)
+                left = left - read if read else 0
+                yield deleted
+        for priority in ALL_PRIORITIES:
+            index = self.scan_items("ZSCAN", self.keys.subqueues(queue, priority))
+            for page in batched((subqueue for subqueue, _ in index), PAGE_SIZE):
+                lowest = b"-inf"
+                while page:
+                    deleted, done, lowest = run(batch_size, "subqueues", priority, lowest, *page)
+                    del page[:done]
+                    yield deleted
 
     def restore_references(self, *, dry_run: bool) -> Counter[str]:
         """Read all records, and put back the jobs that no fetch would reach. Return their number for each queue."""

@@ -15,6 +15,22 @@ function workers.get_info(worker_id)
   return commands.decode(call('HGET', key, 'info'), key) or {}
 end
 
+-- Return whether a queue has a worker. One that is stopping counts, and so does a dead one until it is removed.
+function workers.any_serves(queue)
+  if call('EXISTS', keys.consumers(queue)) == 1 then
+    return true
+  end
+  if not this_call.served_queues then
+    this_call.served_queues = {}
+    for _, worker_id in ipairs(call('ZRANGE', keys.workers, 0, -1)) do
+      for _, name in ipairs(workers.get_info(worker_id).queues or {}) do
+        this_call.served_queues[name] = true
+      end
+    end
+  end
+  return this_call.served_queues[queue]
+end
+
 -- Return whether the next heartbeat is not yet late, given the worker's fields `heartbeat_at` and `interval_ms`.
 function workers.is_recent(heartbeat_at, interval_ms)
   local silence_ms = math.abs(clock.now_ms - (tonumber(heartbeat_at) or 0))

@@ -1,0 +1,111 @@
+-- Delete a batch of a queue's waiting jobs, but spare those that a stock worker would hold: the jobs that are not due
+-- yet, and those that have yielded or backed off. Their unique keys stay too.
+-- ARGV: prefix, queue, the caller's time (Unix ms), batch size, then where to look, which is one of:
+--   'scheduled'
+--   'list', priority
+--   'subqueues', priority, the lowest score to read in the first subqueue, subqueue, ...
+-- Returns: {jobs deleted, jobs read}, or for 'subqueues' {jobs deleted, subqueues done, the next lowest score}
+-- Safe to repeat: each call deletes only jobs that the purge covers.
+local budget = require('budget')
+local jobs = require('jobs')
+local messages = require('messages')
+local scheduled = require('scheduled')
+local subqueues = require('subqueues')
+local unique = require('unique')
+
+local queue, place, priority = ARGV[2], ARGV[5], ARGV[6]
+local now_ms = tonumber(ARGV[3])
+local batch_size = tonumber(ARGV[4])
+local FIRST_SUBQUEUE = 8
+
+local deleted = 0
+local read = 0
+
+local function may_read()
+  return read < batch_size and budget.has_remaining()
+end
+
+-- Decode a message, and count it against the batch.
+local function decode(message)
+  read = read + 1
+  budget.spend(message)
+  return messages.decode(message)
+end
+
+local function is_set(value)
+  return value ~= nil and value ~= cjson.null
+end
+
+-- Return whether some message properties are those of a job that has started, and waits to go on.
+local function has_started(properties)
+  return is_set(properties[constants.CHECKPOINT_PROPERTY]) or is_set(properties[models.BACKOFF_SINCE_PROPERTY])
+end
+
+-- Return whether a decoded message must stay. An ETA in a format that only Python reads may be in the future.
+local function is_spared(envelope)
+  local eta = envelope.headers.eta
+  return is_set(eta) and (messages.parse_time(eta) or math.huge) > now_ms or has_started(envelope.properties)
+end
+
+-- Delete a job that has left its place. One from Kombu's list has no record.
+local function delete(job)
+  unique.release(job.unique)
+  unique.on_deleted(job)
+  if job.ref then
+    jobs.delete(job.ref)
+  end
+  deleted = deleted + 1
+end
+
+-- Spared messages move to the back of the list. They have their old order once the caller has read the whole list.
+local function purge_list()
+  local list = keys.kombu_list(queue, priority)
+  local message = commands.call_list('RPOP', list)
+  while message do
+    local envelope = decode(message)
+    if is_spared(envelope) then
+      redis.call('LPUSH', list, message)
+    else
+      local claim = envelope[constants.UNIQUE_FIELD]
+      delete({ unique = type(claim) == 'string' and claim or nil })
+    end
+    message = may_read() and redis.call('RPOP', list)
+  end
+end
+
+-- Return the lowest score that is still to be read, or nil if the subqueue is done.
+local function purge_subqueue(subqueue, lowest)
+  local key = keys.jobs(queue, priority, subqueue)
+  while may_read() do
+    local ref, score = unpack(call('ZRANGEBYSCORE', key, lowest, '+inf', 'WITHSCORES', 'LIMIT', '0', '1'))
+    if not ref then
+      return nil
+    end
+    local job = jobs.get(ref) or { ref = ref, state = models.RecordState.QUEUED }
+    local envelope = decode(jobs.get_message(job))
+    if not is_spared(envelope) and not (job.properties and has_started(messages.decode(job.properties))) then
+      subqueues.remove({ ref = ref, queue = queue, priority = priority, subqueue = subqueue })
+      if job.state == models.RecordState.QUEUED then -- Otherwise keys were changed from outside.
+        delete(job)
+      end
+    end
+    lowest = '(' .. score
+  end
+  return lowest
+end
+
+if place == 'scheduled' then
+  read = scheduled.drain(queue, now_ms, batch_size, delete)
+  return { deleted, read }
+elseif place == 'list' then
+  purge_list()
+  return { deleted, read }
+end
+for i = FIRST_SUBQUEUE, #ARGV do
+  local lowest = purge_subqueue(ARGV[i], i == FIRST_SUBQUEUE and ARGV[7] or '-inf')
+  subqueues.unlist_if_empty(queue, priority, ARGV[i])
+  if lowest then
+    return { deleted, i - FIRST_SUBQUEUE, lowest }
+  end
+end
+return { deleted, #ARGV + 1 - FIRST_SUBQUEUE, '-inf' }
