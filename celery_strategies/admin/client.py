@@ -43,7 +43,7 @@ from celery_strategies.admin.models import (
     OperationResult,
 )
 from celery_strategies.admin.repair import repair_store
-from celery_strategies.admin.rollback import await_heartbeats, roll_back_queue, validate_rollback
+from celery_strategies.admin.rollback import RollbackResult, roll_back
 from celery_strategies.admin.snapshot import UNFINISHED_STATES, UNSTARTED_STATES, JobState, Snapshot
 from celery_strategies.admin.targets import check_tenant, find_stores
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
@@ -637,11 +637,14 @@ class Client:
         self._audit("set retention", **retention._asdict())
 
     @_connected
-    def roll_back(self, *queues: str) -> dict[str, int]:
-        """Move jobs back to Kombu's lists, where stock workers find them, and return their number for each queue.
+    def roll_back(self, *queues: str) -> RollbackResult:
+        """Move jobs back to Kombu's lists, where stock workers find them, and return what was moved and what is left.
 
         The jobs of dead workers are recovered first. Workers that are stopping finish their jobs, and put back those
         that they cannot finish. If no worker is left, the package's Redis Functions are deleted.
+
+        Celery is told of the failures that no worker has reported. So this process imports the app's tasks, stores
+        results, and calls or publishes errbacks.
 
         Args:
             *queues: The queue names. By default, all queues.
@@ -650,24 +653,7 @@ class Client:
             StrategiesError: A worker with `-P strategies` consumes one of the queues, and would undo the rollback. Or
                 a queue is not in the default partition of a cluster.
         """
-        await_heartbeats(self.store)
-        snapshot = collect_snapshot(self.app, self.store, thorough=True)
-        moved = dict.fromkeys(
-            queues or (each for each in snapshot.queues if not is_broadcast_queue(each)), 0
-        )
-        for queue in moved:
-            validate_rollback(snapshot, queue)
-        for queue in moved:
-            moved[queue], is_complete = roll_back_queue(self.store, snapshot, queue)
-            self._audit("rollback", queue=queue, changed=moved[queue])
-            if not is_complete:
-                raise StrategiesError(
-                    f"a worker has just started to consume {queue}: stop it first"
-                )
-        if not any(worker.is_alive for worker in snapshot.workers):
-            for store in self.store.partitions.get_all():
-                store.delete_functions()
-        return moved
+        return roll_back(self.app, self.store, self.actor, queues)
 
     @_connected
     def repair(self) -> list[str]:

@@ -2,21 +2,153 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 
+from celery import Celery
+
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import import_task_names
+from celery_strategies.admin.formatting import format_limit_name
 from celery_strategies.admin.snapshot import Snapshot
-from celery_strategies.broker.models import QueueOptions
+from celery_strategies.broker.models import QueueOptions, is_broadcast_queue
+from celery_strategies.broker.operations import audit, queries
+from celery_strategies.broker.operations.limits import get_overrides
 from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.errors import StrategiesError
+from celery_strategies.execution.failures import report_failure
 from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings.models import DEFAULT_PARTITION
+
+logger = logging.getLogger(__name__)
 
 #: In seconds: the longest wait for heartbeats, the time between two looks, and the time in which Redis learns that a
 #: worker was told to stop.
 MAX_WAIT, POLL_INTERVAL, STOP_DELAY = 15, 0.1, 2
+#: For how long no worker takes up a failure that the rollback is reporting.
+CLAIM_MS = 60_000
+
+
+@dataclass(frozen=True)
+class RollbackResult:
+    """What `Client.roll_back` has done, and what it has left in Redis.
+
+    Attributes:
+        moved: The number of jobs that were moved to Kombu's lists, by queue.
+        lost: How many jobs the rollback has failed, because their worker had died after acknowledging them.
+        reported: How many failures, including earlier ones, Celery was told of.
+        unreported: The number of failures that Celery could not be told of, by queue.
+        failed: The number of failed jobs that stay in Redis, by queue.
+        succeeded: The same for succeeded jobs.
+        overrides: The pauses, limits and weights that operators have set, and that stock workers ignore.
+        revokes: The number of stored revokes, which stock workers do not read.
+        running: The number of jobs that stopping workers still run, by worker.
+    """
+
+    moved: Mapping[str, int]
+    lost: int
+    reported: int
+    unreported: Mapping[str, int]
+    failed: Mapping[str, int]
+    succeeded: Mapping[str, int]
+    overrides: Sequence[str]
+    revokes: int
+    running: Mapping[str, int]
+
+
+def roll_back(
+    app: Celery, store: PartitionStore, actor: audit.Actor, queues: Sequence[str]
+) -> RollbackResult:
+    """Do the work of ``Client.roll_back``."""
+    await_heartbeats(store)
+    snapshot = collect_snapshot(app, store, thorough=True)
+    moved = dict.fromkeys(
+        queues or (name for name in snapshot.queues if not is_broadcast_queue(name)), 0
+    )
+    for queue in moved:
+        validate_rollback(snapshot, queue)
+    lost, recovered_queues = recover_dead_workers(store, snapshot, moved)
+    for queue in moved:
+        moved[queue], is_complete = roll_back_queue(store, snapshot, queue)
+        audit.add_entry(store, actor, "rollback", {"queue": queue, "changed": moved[queue]})
+        if not is_complete:
+            raise StrategiesError(f"a worker has just started to consume {queue}: stop it first")
+
+    reported = 0
+    unreported = Counter[str]()
+    failed = Counter[str]()
+    succeeded = Counter[str]()
+    for queue in sorted(recovered_queues.union(queues or snapshot.queues)):
+        count, unreported[queue] = report_failures(app, store, queue)
+        reported += count
+        stored = queries.get_queue(store, queue, (), snapshot.now)
+        failed[queue] = stored.failed_jobs
+        succeeded[queue] = stored.succeeded
+    if not any(worker.is_alive for worker in snapshot.workers):
+        for partition in store.partitions.get_all():
+            partition.delete_functions()
+    return RollbackResult(
+        moved=moved,
+        lost=lost,
+        reported=reported,
+        unreported=dict(+unreported),
+        failed=dict(+failed),
+        succeeded=dict(+succeeded),
+        overrides=describe_overrides(store, snapshot, moved),
+        revokes=queries.count_revokes(store),
+        running=dict(count_held_jobs(store, moved)),
+    )
+
+
+def report_failures(app: Celery, store: PartitionStore, queue: str) -> tuple[int, int]:
+    """Tell Celery of a queue's failures, as a slot would. Return how many were reported, and how many were not."""
+    pending = queries.count_unreported(store, queue)
+    # An app without tasks stands in for the real one, whose result backend and errbacks it lacks.
+    if not pending or all(name.startswith("celery.") for name in import_task_names(app)):
+        return 0, pending
+    store.release_claims(queue)
+    reported = errors = 0
+    with app.events.default_dispatcher(enabled=app.conf.worker_send_task_events) as dispatcher:
+        while reported + errors < pending and (failure := store.claim_failure([queue], CLAIM_MS)):
+            try:
+                disposal = report_failure(app, failure, dispatcher)
+            except Exception as error:  # From the result backend, or from an errback.
+                logger.warning(
+                    "Cannot report the failed job %s: %r",
+                    failure.reference.decode(errors="replace"),
+                    error,
+                )
+                errors += 1
+            else:
+                store.confirm_failure(failure, disposal)
+                reported += 1
+    # After its last attempt, a failure no longer waits although it was not reported.
+    return reported, max(errors, queries.count_unreported(store, queue))
+
+
+def describe_overrides(
+    store: PartitionStore, snapshot: Snapshot, queues: Collection[str]
+) -> list[str]:
+    """Name the pauses, limits and weights that operators have set, and that apply to some queues."""
+    names = []
+    for limit in get_overrides(store, snapshot.now).values():
+        if limit.id.queue is None or limit.id.queue in queues:
+            if limit.paused_until:
+                names.append(f"the pause of {format_limit_name(limit.id)}")
+            if limit.is_overridden:
+                names.append(f"the limit of {format_limit_name(limit.id)}")
+    if queries.has_tenant_default_override(store):
+        names.append("the limit of each tenant in all queues")
+    for queue in queues:
+        if snapshot.queues[queue].options.tenant_default_override:
+            names.append(f"the limit of each tenant in {queue}")
+        weights = queries.get_queue(store, queue, (), snapshot.now).weight_overrides
+        names += (f"the weight of {tenant} in {queue}" for tenant in weights)
+    return sorted(names)
 
 
 def await_heartbeats(store: PartitionStore) -> None:
@@ -56,14 +188,26 @@ def validate_rollback(snapshot: Snapshot, queue: str) -> None:
         )
 
 
-def roll_back_queue(store: PartitionStore, snapshot: Snapshot, queue: str) -> tuple[int, bool]:
-    """Move a queue's jobs to Kombu's lists. Return their number, and False if a new worker has interrupted that."""
+def recover_dead_workers(
+    store: PartitionStore, snapshot: Snapshot, queues: Collection[str]
+) -> tuple[int, set[str]]:
+    """Recover the jobs of dead workers. Return how many have failed, and the queues of those workers' jobs."""
+    failed = 0
+    recovered_queues = set[str]()
     for worker in snapshot.workers:
         if not worker.is_alive:
             own = store.partitions.get(snapshot.get_partition_name(worker))
+            held = {job.queue for job in worker.running_jobs}
             # No stock worker would report the worker's started jobs after their grace period.
-            has_jobs = any(job.queue == queue for job in worker.running_jobs)
-            own.unregister(worker.id, only_if_stale=not has_jobs)
+            if recovered := own.unregister(worker.id, only_if_stale=held.isdisjoint(queues)):
+                _, failed_jobs = recovered
+                failed += failed_jobs
+                recovered_queues |= held
+    return failed, recovered_queues
+
+
+def roll_back_queue(store: PartitionStore, snapshot: Snapshot, queue: str) -> tuple[int, bool]:
+    """Move a queue's jobs to Kombu's lists. Return their number, and False if a new worker has interrupted that."""
     old = snapshot.queues[queue].options
     # Without tenants and limits, nothing holds a job back, or takes it out of Kombu's list.
     store.set_queue_options(

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import click
 
 from celery_strategies.admin import Change, Client
-from celery_strategies.admin.formatting import format_count, format_duration
-from celery_strategies.admin.rollback import count_held_jobs
+from celery_strategies.admin.formatting import build_command, format_count, format_duration
+from celery_strategies.admin.rollback import RollbackResult
 from celery_strategies.cli.options import (
     Duration,
     force_option,
@@ -101,11 +102,45 @@ def rollback(client: Client, queue: str | None = None) -> None:
     First tell the workers that consume them with -P strategies to stop. They may still be finishing their jobs.
     """
     with show_progress("Moving jobs"):
-        moved = client.roll_back() if queue is None else client.roll_back(queue)
-    for name, count in moved.items():
-        print_line(f"{format_count(count)} moved. Stock workers can now see all jobs of {name}")
-    for name, count in count_held_jobs(client.store, moved).items():
-        print_line(
+        result = client.roll_back() if queue is None else client.roll_back(queue)
+    for line in _describe_rollback(result):
+        print_line(line)
+    if result.unreported:
+        counts = ", ".join(
+            f"{format_count(count, 'failure')} in {name}"
+            for name, count in result.unreported.items()
+        )
+        raise click.ClickException(
+            f"Celery has not been told of {counts}. "
+            "Run rollback again with -A, where the app's tasks can be imported and its result backend is reachable"
+        )
+
+
+def _describe_rollback(result: RollbackResult) -> Iterator[str]:
+    """Yield a line for each thing that a rollback has done or left."""
+    for name, count in result.moved.items():
+        yield f"{format_count(count)} moved. Stock workers can now see all jobs of {name}" + (
+            " that have not failed" if name in result.failed else ""
+        )
+    if result.lost:
+        yield f"{format_count(result.lost)} of dead workers failed: a job that was acknowledged early cannot run again"
+    if result.reported:
+        yield f"{format_count(result.reported, 'failure')} reported to Celery"
+    for state, counts in (("failed", result.failed), ("succeeded", result.succeeded)):
+        for name, count in counts.items():
+            yield (
+                f"{name} keeps {format_count(count, f'{state} job')}, which stock workers never remove. "
+                f"See `{build_command('jobs list', queue=name, state=state)}`"
+            )
+    for override in result.overrides:
+        yield f"Stock workers ignore {override}"
+    if result.revokes:
+        yield (
+            f"Stock workers ignore {format_count(result.revokes, 'stored revoke')}. "
+            "If a revoked job still waits, delete it with `celery strategies jobs delete`"
+        )
+    for name, count in result.running.items():
+        yield (
             f"{name} is stopping, and still runs {format_count(count)}. If it is killed before it has finished, "
             "run rollback again: no stock worker recovers its jobs"
         )

@@ -50,7 +50,7 @@ def test_the_backlog_does_not_wait_for_a_long_job_which_follows_with_its_checkpo
     wait_until_sorted(redis)
     worker.begin_shutdown()
     send("c", tenant="t")
-    assert Client(app).roll_back() == {"jobs": 2}
+    assert Client(app).roll_back().moved == {"jobs": 2}
     start(stock=True, pool="solo")
     assert sorted(log.wait(4)) == ["a", "b", "c", "waits"]
 

@@ -74,6 +74,11 @@ class OperatorStore(Store):
                 return moved
         return None
 
+    def release_claims(self, queue: str) -> None:
+        """End the claims on the unreported failures of a queue that has no worker left."""
+        while self.run_script("release_claims", queue, PAGE_SIZE):
+            pass
+
     def purge(
         self,
         queue: str,
