@@ -16,6 +16,7 @@ from celery_strategies.admin.models import (
     JobSelector,
     OperationResult,
 )
+from celery_strategies.admin.removal import RemovalResult
 from celery_strategies.admin.rollback import RollbackResult
 from celery_strategies.admin.snapshot import JobState, Snapshot
 from celery_strategies.broker.models import Backlog, Retention
@@ -57,6 +58,7 @@ __all__ = [
     "Limit",
     "OperationResult",
     "Reason",
+    "RemovalResult",
     "Retention",
     "RollbackResult",
     "Snapshot",

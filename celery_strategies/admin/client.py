@@ -42,6 +42,7 @@ from celery_strategies.admin.models import (
     JobSelector,
     OperationResult,
 )
+from celery_strategies.admin.removal import RemovalResult, remove_data
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.rollback import RollbackResult, roll_back
 from celery_strategies.admin.snapshot import UNFINISHED_STATES, UNSTARTED_STATES, JobState, Snapshot
@@ -654,6 +655,21 @@ class Client:
                 a queue is not in the default partition of a cluster.
         """
         return roll_back(self.app, self.store, self.actor, queues)
+
+    @_connected
+    def remove_data(self, *, dry_run: bool = False) -> RemovalResult:
+        """Delete all of the package's keys under the app's key prefix, and its Redis Functions.
+
+        That includes failed jobs, pauses, revokes, subscriptions to topics and the audit log. The jobs in Kombu's
+        lists stay.
+
+        Args:
+            dry_run: Only check and count.
+
+        Raises:
+            StrategiesError: A worker with `-P strategies` is registered, or a job needs `roll_back` first.
+        """
+        return remove_data(self.app, self.store, dry_run=dry_run)
 
     @_connected
     def repair(self) -> list[str]:

@@ -26,7 +26,7 @@ from celery_strategies.admin.snapshot import (
 )
 from celery_strategies.admin.wait import add_waits
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.constants import MAX_USAGE_NAMES
+from celery_strategies.broker.constants import DIRECT_QUEUE_SUFFIX, MAX_USAGE_NAMES
 from celery_strategies.broker.keys import DEFAULT_NAMES
 from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueOptions, QueueSpec
 from celery_strategies.broker.operations import queries
@@ -120,6 +120,9 @@ def _collect_partition(
     names = {*declared, *collector.options, *consumed}
     names.update(limit_id.queue for limit_id in collector.overrides if limit_id.queue)
     foreign = {name for name in names - consumed if not store.is_mapped(name)}
+    # Kombu keeps the binding of a worker's own queue for ever. So that too is included only if it has jobs.
+    only_bound = declared - consumed - collector.options.keys()
+    foreign.update(name for name in only_bound if name.endswith(DIRECT_QUEUE_SUFFIX))
     specs = [QueueSpec(name, get_own_priorities(app, store, name)) for name in foreign]
     names -= foreign - queries.find_used_queues(store, specs)
     queues = {name: collector.collect_queue(name, usage_period, tenant) for name in sorted(names)}

@@ -25,4 +25,5 @@ def repair_store(store: PartitionStore, *, dry_run: bool) -> list[str]:
     if not dry_run:
         for worker_id in worker_ids:
             diagnostics.register_as_expired(store, worker_id)
+        store.remove_deleted_queues()
     return problems

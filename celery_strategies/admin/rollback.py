@@ -77,6 +77,7 @@ def roll_back(
         audit.add_entry(store, actor, "rollback", {"queue": queue, "changed": moved[queue]})
         if not is_complete:
             raise StrategiesError(f"a worker has just started to consume {queue}: stop it first")
+    store.remove_deleted_queues()  # No stock worker would.
 
     reported = 0
     unreported = Counter[str]()

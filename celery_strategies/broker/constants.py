@@ -137,6 +137,8 @@ NEARLY_FULL = 0.8
 UNREGISTER_BATCH_SIZE = 25
 #: The jobs that one call deletes in a purge.
 PURGE_BATCH_SIZE = 250
+#: What the name of the queue ends with that Celery's ``worker_direct`` gives each worker.
+DIRECT_QUEUE_SUFFIX = ".dq2"
 
 #: The concurrency header that lifts a tenant's plan.
 DEFAULT_PLAN = "default"

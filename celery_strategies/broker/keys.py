@@ -21,6 +21,7 @@ TEMPLATES = {
     "nothing": "nothing",
     "probe": "probe",
     "queues": "queues",
+    "deleted_queues": "deleted_queues",
     "workers": "workers",
     "running": "running",
     "records": "records",
@@ -102,6 +103,7 @@ class Keys:
         self.unacked = prefix + names.unacked_key
         self.unacked_index = prefix + names.unacked_index_key
         self.queues = self._build("queues")
+        self.deleted_queues = self._build("deleted_queues")
         self.workers = self._build("workers")
         self.running = self._build("running")
         self.layout = self._build("layout")

@@ -18,6 +18,7 @@ COMMANDS = {
     **dict.fromkeys(("limits", "audit-log"), "inspect"),
     **dict.fromkeys(("explain", "jobs"), "jobs"),
     **dict.fromkeys(("pause", "resume", "weight", "limit", "retention", "rollback"), "control"),
+    "remove-data": "control",
     **dict.fromkeys(("doctor", "repair", "record", "simulate"), "diagnostics"),
     **dict.fromkeys(("exporter", "web"), "servers"),
 }

@@ -9,6 +9,7 @@ import click
 
 from celery_strategies.admin import Change, Client
 from celery_strategies.admin.formatting import build_command, format_count, format_duration
+from celery_strategies.admin.removal import RemovalResult
 from celery_strategies.admin.rollback import RollbackResult
 from celery_strategies.cli.options import (
     Duration,
@@ -144,6 +145,34 @@ def _describe_rollback(result: RollbackResult) -> Iterator[str]:
             f"{name} is stopping, and still runs {format_count(count)}. If it is killed before it has finished, "
             "run rollback again: no stock worker recovers its jobs"
         )
+
+
+@click.command("remove-data", epilog=format_example("remove-data --dry-run"))
+@click.option("--dry-run", is_flag=True, help="Only check and count.")
+@force_option
+@pass_client
+def remove_data(client: Client, dry_run: bool, force: bool) -> None:
+    """Delete all of this package's data from Redis, after a rollback.
+
+    It refuses while a worker is registered, or a waiting job would be lost. The jobs in Kombu's lists stay.
+    """
+    if not (dry_run or force):
+        planned = _describe_removal(client.remove_data(dry_run=True))
+        click.confirm(f"Delete {planned}? This cannot be undone.", abort=True)
+    with show_progress("Scanning keys"):
+        result = client.remove_data(dry_run=dry_run)
+    print_line(f"{'Would delete' if dry_run else 'Deleted'} {_describe_removal(result)}")
+    if skipped := result.skipped_keys:
+        print_line(
+            f"Skipped {format_count(len(skipped), 'key')} of other programs, such as {skipped[0]}"
+        )
+
+
+def _describe_removal(result: RemovalResult) -> str:
+    return (
+        f"{format_count(result.keys, 'key')}, with {format_count(result.failed, 'failed job')} "
+        f"and {format_count(result.succeeded, 'succeeded job')}"
+    )
 
 
 @click.command(epilog=format_example("retention --jobs 50000 --age 60d"))

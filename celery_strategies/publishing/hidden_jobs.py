@@ -75,6 +75,8 @@ def delete_queue(channel: Any, queue: str, *, if_empty: bool) -> bool:
             return False
         # With if_empty, a job that has arrived since the count must stay.
         deleted = 0 if if_empty else _purge(channel, queue)
+        for store in _borrow_stores(channel, queue):
+            store.delete_queue(queue)
         _audit(channel, "delete queue", queue, deleted)
     except channel.connection_errors as error:
         raise OperationalError(str(error)) from error

@@ -66,7 +66,8 @@ def test_every_command_works_without_administrative_commands(restricted_worker, 
     restricted_worker.stop()
     command("rollback --queue jobs")
     assert "No job was recorded" in command("record - --seconds 0.01", exit_code=1)
-    others = {"record", "rollback", "simulate", "exporter", "web"}
+    command("remove-data --force")
+    others = {"record", "remove-data", "rollback", "simulate", "exporter", "web"}
     assert {line.split()[0] for line in lines} | others == set(COMMANDS)
 
 

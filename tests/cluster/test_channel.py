@@ -1,10 +1,10 @@
-"""After ``setup()``, ``queue_declare`` and ``revoke`` reach all partitions."""
+"""After ``setup()``, Kombu's and Celery's own calls reach all partitions."""
 
 from __future__ import annotations
 
 import pytest
 
-from celery_strategies import setup
+from celery_strategies import Client, setup
 
 
 @pytest.mark.parametrize("is_full", [False, True])
@@ -36,3 +36,28 @@ def test_a_revoke_is_stored_in_all_partitions_including_former_ones(app, cluster
     app.control.revoke("a")
     found = {key for each in cluster.get_primaries() for key in each.client.keys("*:revoked")}
     assert found == {f"{{{name}}}:strategies:revoked" for name in ("default", "former", "a", "b")}
+
+
+def test_deletion_and_the_removal_of_all_data_reach_all_partitions(
+    app, cluster, map_queues, send, make_worker, command
+):
+    def delete():
+        with app.connection() as connection:
+            queue = app.amqp.queues["jobs"](connection.default_channel)
+            queue.declare()
+            queue.delete()
+
+    setup(app)
+    map_queues(jobs=["a", "b"])
+    send("job " * 20, tenant="acme")
+    send("reminder " * 20, tenant="acme", countdown=3600)
+    worker = make_worker(strategies_partition="a")
+    worker.run_sidecar()
+    delete()
+    assert Client(app).get_backlog("jobs").total == 20
+    worker.stop()
+    assert "would be lost" in command("remove-data --force", exit_code=1)
+    delete()
+    assert Client(app).get_backlog("jobs").total == 0
+    command("remove-data --force")
+    assert not [key for node in cluster.get_primaries() for key in node.client.keys("*strategies*")]

@@ -33,7 +33,9 @@ PUBLIC_NAMES = {
     "admin.JobNotFoundError JobInterrupted JobYielded JobCancelled",
 }
 #: The main values that the client takes and returns. The page names only their attributes.
-CLIENT_VALUES = "Job JobFailure JobPage OperationResult CancelResult Retention RollbackResult"
+CLIENT_VALUES = (
+    "Job JobFailure JobPage OperationResult CancelResult Retention RollbackResult RemovalResult"
+)
 #: Members that only the package itself or Kombu uses.
 INTERNAL_MEMBERS = re.compile(
     r"\w+\._.*|Client\.store|Job\.(has_expired|stored)|JobSelector\.\w+|StrategyConsumerMixin\.(?!run$)\w+"

@@ -83,12 +83,13 @@ def test_inline_commands_and_the_examples_in_the_help_run(app, start_worker, sen
             code.append(epilog.partition("Example: ")[2])
     lines = {found[1] for found in map(example.fullmatch, code) if found}
     assert len(lines) > 10
-    last = {line for line in lines if line.startswith("rollback")}
+    last = {line for line in lines if line.startswith(("rollback", "remove-data"))}
     for line in sorted(lines - last):
         asks = line.startswith(("jobs delete", "retention --", "jobs cancel"))
         assert command(f"{line} --force" if asks else line)
     worker.end(signal.SIGQUIT)
-    for line in last:
+    command("rollback")
+    for line in sorted(last, reverse=True):
         assert command(line)
 
 

@@ -145,6 +145,21 @@ class OperatorStore(Store):
                     del page[:done]
                     yield deleted
 
+    def delete_queue(self, queue: str) -> None:
+        """Remove a purged queue's keys: now, or once it has no worker, job or override left."""
+        self.run_script("delete_queue", queue)
+        self._remove_queue(queue)
+
+    def remove_deleted_queues(self) -> None:
+        """Remove the keys of all deleted queues that are no longer in use, as workers do periodically."""
+        for queue in dict(self.scan_items("ZSCAN", self.keys.deleted_queues)):
+            self._remove_queue(queue.decode())
+
+    def _remove_queue(self, queue: str) -> None:
+        """Run ``remove_queue.lua`` to its end."""
+        while not self.run_script("remove_queue", queue):
+            pass
+
     def restore_references(self, *, dry_run: bool) -> Counter[str]:
         """Read all records, and put back the jobs that no fetch would reach. Return their number for each queue."""
         references = (reference for reference, _ in self.scan_items("HSCAN", self.keys.records))

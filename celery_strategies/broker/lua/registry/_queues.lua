@@ -123,6 +123,13 @@ function queues.enable_limits(queue)
   return options
 end
 
+-- Count a queue without consumers as deleted if it is one of worker_direct. See _deleted_queues.lua.
+function queues.delete_if_direct(queue)
+  if queue:sub(-#constants.DIRECT_QUEUE_SUFFIX) == constants.DIRECT_QUEUE_SUFFIX then
+    call('ZADD', keys.deleted_queues, 0, queue)
+  end
+end
+
 -- Return whether a queue was handed to stock workers, and none of ours has consumed it since.
 function queues.is_rolled_back(queue)
   return call('HEXISTS', keys.state(queue), 'rolled_back') == 1

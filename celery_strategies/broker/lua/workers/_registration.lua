@@ -36,6 +36,7 @@ local function leave_queue(worker_id, queue)
   limits.recount_slots(queue)
   if call('EXISTS', keys.consumers(queue)) == 0 then
     call('DEL', keys.marker(queue), keys.last_marker(queue))
+    queues.delete_if_direct(queue)
     return
   end
   -- The worker may have been the one that watched the queue, or that had planned its next promotion.
@@ -58,6 +59,7 @@ function registration.set_queues(worker_id, queue_names, consumer_priority, slot
     local is_new = call('ZADD', keys.consumers(queue), 'CH', consumer_priority, worker_id) == 1
     if is_new then
       call('HDEL', keys.state(queue), 'rolled_back')
+      call('ZREM', keys.deleted_queues, queue)
       queues.request_timer_review(queue)
     end
     if is_new or is_resized then

@@ -14,6 +14,8 @@ local retention = require('retention')
 
 -- How many queues of any worker a call checks for old finished jobs, since a queue may have no worker left.
 local SAMPLED_QUEUES = 5
+-- How many deleted queues a call checks.
+local MAX_DELETED_QUEUES = 25
 -- How many ended pauses a call removes.
 local MAX_EXPIRED = 100
 
@@ -72,4 +74,5 @@ for _, kind in ipairs({ 'succeeded', 'evictable' }) do
     finished.trim(queue)
   end
 end
+require('deleted_queues').sweep(MAX_DELETED_QUEUES)
 return stalled_ms

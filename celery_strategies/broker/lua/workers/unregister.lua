@@ -18,6 +18,9 @@ local settlement = require('settlement')
 local stats = require('stats')
 local workers = require('workers')
 
+-- How many deleted queues the last batch checks. They may have waited for this worker.
+local MAX_DELETED_QUEUES = 100
+
 local worker_id, only_if_stale, max_deliveries = ARGV[2], ARGV[3] == '1', tonumber(ARGV[4])
 local known_stages = ARGV[5] ~= '' and cjson.decode(ARGV[5])
 local given_tags = ARGV[6] ~= '' and cjson.decode(ARGV[6])
@@ -162,5 +165,6 @@ if settled == #held and not given_tags and delete_broadcast_queue() then
   for _, queue in ipairs(info.queues or {}) do
     queues.request_timer_review(queue)
   end
+  require('deleted_queues').sweep(MAX_DELETED_QUEUES)
 end
 return { requeued, failed, settled == #held and 1 or 0 }
