@@ -16,6 +16,8 @@ from celery_strategies.admin.models import (
     JobSelector,
     OperationResult,
 )
+from celery_strategies.admin.removal import RemovalResult
+from celery_strategies.admin.rollback import RollbackResult
 from celery_strategies.admin.snapshot import JobState, Snapshot
 from celery_strategies.broker.models import Backlog, Retention
 from celery_strategies.broker.models.ids import Target
@@ -56,7 +58,9 @@ __all__ = [
     "Limit",
     "OperationResult",
     "Reason",
+    "RemovalResult",
     "Retention",
+    "RollbackResult",
     "Snapshot",
     "Stats",
     "Target",

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import click
 
 from celery_strategies.admin import Change, Client
-from celery_strategies.admin.formatting import format_count, format_duration
-from celery_strategies.admin.rollback import count_held_jobs
+from celery_strategies.admin.formatting import build_command, format_count, format_duration
+from celery_strategies.admin.removal import RemovalResult
+from celery_strategies.admin.rollback import RollbackResult
 from celery_strategies.cli.options import (
     Duration,
     force_option,
@@ -101,14 +103,76 @@ def rollback(client: Client, queue: str | None = None) -> None:
     First tell the workers that consume them with -P strategies to stop. They may still be finishing their jobs.
     """
     with show_progress("Moving jobs"):
-        moved = client.roll_back() if queue is None else client.roll_back(queue)
-    for name, count in moved.items():
-        print_line(f"{format_count(count)} moved. Stock workers can now see all jobs of {name}")
-    for name, count in count_held_jobs(client.store, moved).items():
-        print_line(
+        result = client.roll_back() if queue is None else client.roll_back(queue)
+    for line in _describe_rollback(result):
+        print_line(line)
+    if result.unreported:
+        counts = ", ".join(
+            f"{format_count(count, 'failure')} in {name}"
+            for name, count in result.unreported.items()
+        )
+        raise click.ClickException(
+            f"Celery has not been told of {counts}. "
+            "Run rollback again with -A, where the app's tasks can be imported and its result backend is reachable"
+        )
+
+
+def _describe_rollback(result: RollbackResult) -> Iterator[str]:
+    """Yield a line for each thing that a rollback has done or left."""
+    for name, count in result.moved.items():
+        yield f"{format_count(count)} moved. Stock workers can now see all jobs of {name}" + (
+            " that have not failed" if name in result.failed else ""
+        )
+    if result.lost:
+        yield f"{format_count(result.lost)} of dead workers failed: a job that was acknowledged early cannot run again"
+    if result.reported:
+        yield f"{format_count(result.reported, 'failure')} reported to Celery"
+    for state, counts in (("failed", result.failed), ("succeeded", result.succeeded)):
+        for name, count in counts.items():
+            yield (
+                f"{name} keeps {format_count(count, f'{state} job')}, which stock workers never remove. "
+                f"See `{build_command('jobs list', queue=name, state=state)}`"
+            )
+    for override in result.overrides:
+        yield f"Stock workers ignore {override}"
+    if result.revokes:
+        yield (
+            f"Stock workers ignore {format_count(result.revokes, 'stored revoke')}. "
+            "If a revoked job still waits, delete it with `celery strategies jobs delete`"
+        )
+    for name, count in result.running.items():
+        yield (
             f"{name} is stopping, and still runs {format_count(count)}. If it is killed before it has finished, "
             "run rollback again: no stock worker recovers its jobs"
         )
+
+
+@click.command("remove-data", epilog=format_example("remove-data --dry-run"))
+@click.option("--dry-run", is_flag=True, help="Only check and count.")
+@force_option
+@pass_client
+def remove_data(client: Client, dry_run: bool, force: bool) -> None:
+    """Delete all of this package's data from Redis, after a rollback.
+
+    It refuses while a worker is registered, or a waiting job would be lost. The jobs in Kombu's lists stay.
+    """
+    if not (dry_run or force):
+        planned = _describe_removal(client.remove_data(dry_run=True))
+        click.confirm(f"Delete {planned}? This cannot be undone.", abort=True)
+    with show_progress("Scanning keys"):
+        result = client.remove_data(dry_run=dry_run)
+    print_line(f"{'Would delete' if dry_run else 'Deleted'} {_describe_removal(result)}")
+    if skipped := result.skipped_keys:
+        print_line(
+            f"Skipped {format_count(len(skipped), 'key')} of other programs, such as {skipped[0]}"
+        )
+
+
+def _describe_removal(result: RemovalResult) -> str:
+    return (
+        f"{format_count(result.keys, 'key')}, with {format_count(result.failed, 'failed job')} "
+        f"and {format_count(result.succeeded, 'succeeded job')}"
+    )
 
 
 @click.command(epilog=format_example("retention --jobs 50000 --age 60d"))
