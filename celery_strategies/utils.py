@@ -9,6 +9,8 @@ from typing import Any, TypeGuard, TypeVar
 
 T = TypeVar("T")
 
+SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+
 
 @contextmanager
 def override_item(mapping: MutableMapping[str, Any], key: str, value: object) -> Iterator[None]:
@@ -42,3 +44,15 @@ def format_count(count: int, noun: str = "job") -> str:
 def format_tenant(name: str | None) -> str:
     """Return a tenant's name, or a placeholder for jobs without a tenant."""
     return name or "(no tenant)"
+
+
+def format_rate(interval: float) -> str | None:
+    """Format the seconds between two starts as a Celery rate, such as ``10/m``. Return None for 0."""
+    if not interval:
+        return None
+    for unit, seconds in SECONDS_PER_UNIT.items():
+        # The first unit with a whole number is probably the one that the user wrote.
+        count = round(seconds / interval, 6)
+        if count >= 1 and count.is_integer():
+            return f"{count:.0f}/{unit}"
+    return f"{1 / interval:g}/s"

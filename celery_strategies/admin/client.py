@@ -57,7 +57,8 @@ from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.errors import StrategiesError, truncate_line
 from celery_strategies.partitions import PartitionStore
-from celery_strategies.settings import ALL_TENANTS, parse_limit_rule, read_settings, validate_name
+from celery_strategies.publishing.overrides import Override
+from celery_strategies.settings import ALL_TENANTS, read_settings, validate_name
 from celery_strategies.stats.buckets import Resolution
 from celery_strategies.stats.models import UsageByTenant
 from celery_strategies.stats.store import get_usage
@@ -565,35 +566,36 @@ class Client:
         *,
         to: int | str | None = None,
         rate: str | None = None,
-        burst: int | None = None,
+        burst: int | str | None = None,
         **names: Name,
     ) -> Change:
-        """Override the limit of a target. Without `to` and `rate`, restore the one from the code or the settings.
+        """Override the given parts of a target's limit, and keep the others. Without any part, reset the limit.
+
+        `"unlimited"` lifts `to` or `rate`. `"default"` returns one part to the code or the settings. A reset returns
+        all parts, and ends a back-off. The result describes the whole rule that is then in force.
 
         Args:
             to: The most jobs that run at once, or a share of the slots such as `"75%"`.
             rate: The most starts, such as `"100/m"`.
             burst: How many jobs the rate lets start at once.
-            **names: The target. The tenant `"*"` stands for each tenant without a limit of its own. `task` is the
+            **names: The target. The tenant `"*"` sets the default for each tenant. `task` is the
                 name of a task limit, with its key if it has one, as in `proj.sync[acme]`.
 
         Raises:
             ImproperlyConfigured: The rule is invalid, or would apply separately in several partitions.
         """
-        target, options, rule = Target.parse(names), {"to": to, "rate": rate, "burst": burst}, None
-        if (to, rate, burst) != (None, None, None):
-            rule = parse_limit_rule("limit", options, is_for_task=bool(target.task))
-        if rule and self.store.partition:
-            import_task_names(self.app)  # The routes of the tasks decide.
-            self.store.partitions.validate_override(self.app, target.limit_id, rule)
+        target = Target.parse(names)
+        parts = {"to": to, "rate": rate, "burst": burst}
+        parts = {part: value for part, value in parts.items() if value is not None}
+        override = Override.parse(self.app, target, parts)
+        if target.task:
+            import_task_names(self.app)  # Their routes and limits decide.
+        override.validate(self.store)
         for store in (stores := find_stores(self.app, self.store, target, is_limit=True)):
-            store.override_limit(target.limit_id, rule)
-        self._audit("set limit", **target._asdict(), **options, reset=rule is None or None)
-        parts = {"concurrency": to, "rate": rate, "burst": burst}
-        values = ", ".join(f"{label} {value}" for label, value in parts.items() if value)
-        result = f"limited to {values}" if rule else "reset to its default"
+            override.apply(store)
+        self._audit("set limit", **target._asdict(), **parts, reset=not parts or None)
         warning = None if target.tenant == ALL_TENANTS else check_tenant(stores, target)
-        return Change(f"{target.describe(is_limit=True)}: {result}", warning)
+        return Change(override.describe(stores[0]), warning)
 
     @_connected
     def set_weight(self, weight: float | None, **names: Name) -> Change:

@@ -31,13 +31,20 @@ from celery_strategies.broker.keys import DEFAULT_NAMES
 from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueOptions, QueueSpec
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader
-from celery_strategies.broker.operations.limits import Limit, get_limits, get_overrides
+from celery_strategies.broker.operations.limits import (
+    Limit,
+    get_default_overrides,
+    get_limits,
+    get_overall_options,
+    get_overrides,
+)
 from celery_strategies.broker.operations.queries import JobList, StoredQueue
 from celery_strategies.broker.operations.workers import RunningJob, Worker, count_slots, get_workers
 from celery_strategies.errors import truncate_line
 from celery_strategies.partitions import PartitionStore
+from celery_strategies.publishing.limits import find_declared_rule
 from celery_strategies.publishing.sender import get_used_priorities
-from celery_strategies.settings import LimitRule
+from celery_strategies.settings import LimitRule, read_settings
 from celery_strategies.settings.models import DEFAULT_PARTITION
 from celery_strategies.stats.models import DEFAULT_PERIOD, Stats, UsageByTenant, shorten_name
 from celery_strategies.stats.store import get_usage
@@ -138,6 +145,7 @@ def _collect_partition(
         retention=retention,
         failed_budget=queries.get_failed_budget(store, retention),
         tenant_limits=collector.collect_tenant_limits(),
+        default_overrides=collector.collect_default_overrides(),
     )
 
 
@@ -352,17 +360,34 @@ class _Collector:
         limit_ids = sorted(
             limit_id for limit_id in in_use if limit_id.scope in ("task", "retry", "resume")
         )
-        return {limit.id: limit for limit in self._collect_limits(limit_ids)}
+        limits = get_limits(self.store, limit_ids, self.now)
+        # Until its first job, Redis has only the overridden parts of a limit.
+        if overridden := [limit.id for limit in limits.values() if limit.is_overridden]:
+            configured = read_settings(self.app.conf)[0].limits
+            by_rule = defaultdict[LimitRule | None, list[LimitId]](list)
+            for limit_id in overridden:
+                by_rule[find_declared_rule(self.app, configured, str(limit_id.name))].append(
+                    limit_id
+                )
+            for rule, with_rule in by_rule.items():
+                limits |= get_limits(self.store, with_rule, self.now, assumed=rule)
+        return {limit.id: self._complete(limit) for limit in limits.values()}
 
     def collect_tenant_limits(self) -> dict[str, Limit]:
         """Return the active overall limits, each with the tenant's backlog in the queues collected so far."""
         idle = [each for each in self.overrides if each.scope == "overall"]
-        limits = {limit.id.name: limit for limit in self._collect_limits(idle)} | self.overall
+        stored = get_limits(self.store, idle, self.now, get_overall_options(self.options))
+        limits = {limit.id.name: self._complete(limit) for limit in stored.values()} | self.overall
         return {
             name: replace(limits[name], backlog=self.backlog_by_limit[limits[name].id])
             for name in sorted(filter(None, limits))
             if limits[name].is_active
         }
+
+    def collect_default_overrides(self) -> dict[LimitId, Limit]:
+        """Return the limits that an operator has given the tenant ``*``."""
+        limits = get_default_overrides(self.store, self.now, self.options)
+        return {limit.id: self._complete(limit) for limit in limits}
 
     def _add_limit_backlogs(self, queue: str, job_lists: list[JobList]) -> None:
         """Count throttled jobs toward their task limit, and other jobs toward their queue and tenant limits."""

@@ -11,14 +11,15 @@ from celery_strategies.admin.models import CancelResult, OperationResult
 from celery_strategies.admin.snapshot import Wait, get_percent
 from celery_strategies.broker.models import INDEFINITELY, LimitId
 from celery_strategies.broker.operations.limits import Limit
+from celery_strategies.utils import SECONDS_PER_UNIT
 from celery_strategies.utils import format_count as format_count
+from celery_strategies.utils import format_rate as format_rate
 from celery_strategies.utils import format_tenant as format_tenant
 
 #: Stands for a figure that is unknown, or has nothing to be computed from.
 UNKNOWN = "-"
 #: Stands for the sum of the tenants, or of the limits, that are not listed by name.
 OTHERS = "(others)"
-SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def format_duration(seconds: float) -> str:
@@ -62,18 +63,6 @@ def format_fraction(fraction: float | None) -> str:
 def format_progress(progress: float) -> str:
     """Format a job's progress, such as ``42 %``."""
     return f"{get_percent(progress)} %"
-
-
-def format_rate(interval: float) -> str | None:
-    """Format the seconds between two starts as a Celery rate, such as ``10/m``. Return None for 0."""
-    if not interval:
-        return None
-    for unit, seconds in SECONDS_PER_UNIT.items():
-        # The first unit with a whole number is probably the one that the user wrote.
-        count = round(seconds / interval, 6)
-        if count >= 1 and count.is_integer():
-            return f"{count:.0f}/{unit}"
-    return f"{1 / interval:g}/s"
 
 
 def format_percent(percent: float) -> str:
@@ -136,6 +125,8 @@ def format_limit_name(limit_id: LimitId) -> str:
         return f"task {task}"
     if limit_id.scope == "overall":
         return f"{limit_id.name} in all queues"
+    if limit_id.scope == "tenants":
+        return f"each tenant in {limit_id.queue or 'all queues'}"
     if limit_id.scope == "resume":
         return f"the delay of a job that resumes in {limit_id.queue}"
     if limit_id.scope == "retry":

@@ -42,6 +42,9 @@ def merge_partitions(partitions: Sequence[Partition]) -> Snapshot:
         queues=dict(sorted(_merge_by_key(queues, _merge_queues).items())),
         task_limits=_merge_by_key((each.task_limits for each in snapshots), _merge_limits),
         tasks=dict(sorted(_merge_by_key((each.tasks for each in snapshots), _merge_tasks).items())),
+        default_overrides=_merge_by_key(
+            (part.default_overrides for part in snapshots), _merge_limits
+        ),
         tenant_limits=_merge_by_key((each.tenant_limits for each in snapshots), _merge_limits),
         partitions={partition.name: partition for partition in partitions},
     )

@@ -377,6 +377,8 @@ class Snapshot:
     partitions: dict[str, Partition] = field(default_factory=dict)
     #: The active overall limits, which count a tenant's jobs in all queues, by tenant.
     tenant_limits: dict[str, Limit] = field(default_factory=dict)
+    #: The limits that an operator has given the tenant ``*``. Jobs count only for the limit of their own tenant.
+    default_overrides: dict[LimitId, Limit] = field(default_factory=dict)
 
     @cached_property
     def tenant_pauses(self) -> dict[str, Limit]:

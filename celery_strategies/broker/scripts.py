@@ -45,6 +45,8 @@ FUNCTION_SCRIPTS = (
 )
 #: The scripts that add jobs, and so must not get past ``maxmemory``.
 PRODUCER_SCRIPTS = ("publish_unique",)
+#: The scripts that ``status`` needs. They have no first write, so they also run on a server that refuses writes.
+READING_SCRIPTS = ("read_limits",)
 #: Redis checks ``maxmemory`` only at a script's first write, and always allows DEL, so workers can drain a full server.
 #: On a replica, this fails before the script has changed anything. The last of KEYS is always ``nothing``. It
 #: never exists, so a cluster refuses the whole call while the hash slot is migrating, when some of the script's keys
@@ -92,7 +94,7 @@ class Script(NamedTuple):
 def load_script(name: str, kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
     """Return ``<name>.lua``, preceded by the prelude and by every module that it needs."""
     first_write = _PRODUCER_WRITE + _FIRST_WRITE if name in PRODUCER_SCRIPTS else _FIRST_WRITE
-    return _bundle(first_write, _build_body(name), kombu_names)
+    return _bundle("" if name in READING_SCRIPTS else first_write, _build_body(name), kombu_names)
 
 
 @cache

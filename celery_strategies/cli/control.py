@@ -32,10 +32,17 @@ def _print_change(change: Change) -> None:
 def _convert_concurrency(text: str) -> int | str:
     """Return a number as an integer. A percentage is validated with the rest of the rule."""
     try:
-        return text if "%" in text else int(text)
+        return text if "%" in text or text in ("unlimited", "default") else int(text)
     except ValueError:
-        message = f"{text!r} is neither an integer nor a percentage such as 75%"
+        message = (
+            f"{text!r} is neither an integer nor a percentage such as 75%, 'unlimited' or 'default'"
+        )
         raise click.BadParameter(message) from None
+
+
+def _convert_burst(text: str) -> int | str:
+    """Return a number as an integer. Any other text is validated with the rest of the rule."""
+    return int(text) if text.isdecimal() else text
 
 
 @click.command(epilog=format_example("pause --queue reports --tenant acme --for 10m"))
@@ -79,13 +86,18 @@ def weight(client: Client, reset: bool, to: float | None = None, **target: str) 
     help="Maximum number of concurrent jobs, or a share of the slots such as 75%.",
 )
 @click.option("--rate", metavar="RATE", help="Maximum start rate, such as 10/s, 100/m or 5/h.")
-@click.option("--burst", type=int, metavar="N", help="Jobs that the rate lets start at once.")
+@click.option(
+    "--burst", type=_convert_burst, metavar="N", help="Jobs that the rate lets start at once."
+)
 @reset_option
 @pass_client
 def limit(client: Client, reset: bool, **options: Any) -> None:
     """Override the limit of a queue, of a tenant in one queue or in all, or of a task.
 
-    The tenant '*' stands for every tenant that has no limit of its own. --task takes a name that `limits` lists.
+    Only the parts that you name change. The value 'unlimited' lifts --to or --rate, and 'default' returns one part to
+    the code or the settings.
+
+    The tenant '*' sets the default for each tenant. --task takes a name that `limits` lists.
     """
     if reset != options.keys().isdisjoint(("to", "rate", "burst")):
         raise click.UsageError("specify either a limit (--to, --rate) or --reset")

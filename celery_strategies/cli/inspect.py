@@ -197,7 +197,8 @@ def _format_roles(queue: Queue) -> str:
 @pass_client
 def limits(client: Client, max_rows: int, as_json: bool) -> None:
     """Show the limits in use, with their running jobs and backlog."""
-    active = client.get_snapshot().get_active_limits()
+    snapshot = client.get_snapshot()
+    active = [*snapshot.default_overrides.values(), *snapshot.get_active_limits()]
     if as_json:
         print_json(active)
     elif not active:

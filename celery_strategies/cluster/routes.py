@@ -81,8 +81,8 @@ def validate_unique_call(task: Task, queue: str, partition_map: PartitionMap) ->
 
 
 def can_span_partitions(rule: LimitRule) -> bool:
-    """Return whether a rule is only a percentage. A share of each partition's slots is that share of all slots."""
-    return rule.percent is not None and not rule.interval_ms
+    """Return whether a rule is at most a percentage. A share of each partition's slots is that share of all slots."""
+    return rule.concurrency is None and not rule.interval_ms
 
 
 def validate_override(

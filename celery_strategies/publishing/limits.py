@@ -13,7 +13,7 @@ from functools import partial
 from numbers import Real
 from typing import NamedTuple, TypeAlias
 
-from celery import Task
+from celery import Celery, Task
 from celery.utils.time import rate as parse_rate
 
 from celery_strategies.broker.models import TaskLimit
@@ -149,7 +149,7 @@ def get_job_limits(
 ) -> list[TaskLimit]:
     """Return the limits that a job must acquire before it starts: the declared ones, and then Celery's ``rate_limit``.
 
-    *configured* is ``strategies_limits``, whose rules for tasks override the decorators.
+    *configured* is ``strategies_limits``, whose rules for tasks replace the parts of a decorator that they name.
 
     Raises:
         LimitError: A ``key`` or ``cost`` callable raised, or returned an invalid value.
@@ -171,7 +171,7 @@ def get_job_limits(
         limits.append(
             TaskLimit(
                 _build_name(name, (tenant or "") if declaration.per_tenant else None, key),
-                configured.tasks.get(name, declaration.rule),
+                _configure(declaration.rule, configured.tasks.get(name)),
                 duration_ms=declaration.duration_ms,
                 cost=cost,
             )
@@ -217,6 +217,20 @@ def matches_limit_name(name: str, template: str) -> bool:
     return re.fullmatch(pattern, name) is not None
 
 
+def find_declared_rule(app: Celery, configured: LimitSettings, name: str) -> LimitRule | None:
+    """Return the rule that the imported tasks and the settings give a task limit, or None if no task has the limit."""
+    for task in list(app.tasks.values()):
+        declarations = _get_declarations(task, configured)
+        for declaration, template in zip(
+            declarations, get_limit_names(task, configured), strict=True
+        ):
+            if matches_limit_name(name, template):
+                return _configure(
+                    declaration.rule, configured.tasks.get(declaration.name or task.name)
+                )
+    return None
+
+
 def validate_limits(task: Task, settings: Settings) -> None:
     """Raise ImproperlyConfigured for a limit for each tenant where jobs have no tenants, and would all share it."""
     if not settings.fair_share and any(
@@ -233,6 +247,17 @@ def get_rate_limit(task: Task) -> TaskLimit:
     per_second = parse_rate(rate) if rate else 0
     rule = LimitRule(interval_ms=1000 / per_second if per_second else 0)
     return TaskLimit(f"rate of {task.name}", rule, per_worker=True)
+
+
+def _configure(rule: LimitRule, entry: LimitRule | None) -> LimitRule:
+    """Return the rule of a decorator with the arguments that its entry in the settings gives it."""
+    if entry is None:
+        return rule
+    return LimitRule(
+        concurrency=None if entry.lifts_concurrency else entry.concurrency or rule.concurrency,
+        interval_ms=0 if entry.lifts_rate else entry.interval_ms or rule.interval_ms,
+        burst=entry.burst or rule.burst,
+    )
 
 
 def _build_name(name: str, tenant: str | None, key: str | None) -> str:

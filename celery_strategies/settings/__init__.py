@@ -19,6 +19,7 @@ from celery_strategies.settings.models import (
 )
 from celery_strategies.settings.validators import (
     parse_concurrency,
+    parse_limit_parts,
     parse_limit_rule,
     validate_name,
     validate_partition_name,

@@ -46,6 +46,8 @@ MAX_PRIORITY_LEVELS = 10
 
 #: The wildcard that users write for the default limit of a queue's tenants.
 ALL_TENANTS = "*"
+#: What users write to lift the concurrency or the rate of a limit.
+UNLIMITED = "unlimited"
 #: The partition of a cluster that has all unmapped queues, Kombu's bindings, remote control, events and the audit log.
 DEFAULT_PARTITION = "default"
 MAPPING_SETTING = "broker_transport_options['partitions']"
@@ -60,20 +62,24 @@ ROUNDING_TOLERANCE = 1e-9
 
 
 class LimitRule(NamedTuple):
-    """A concurrency limit, a rate limit, or both.
+    """A concurrency, a rate and a burst. A part that a rule does not name comes from the rule that it overrides.
 
     Attributes:
-        concurrency: Maximum number of running jobs, or None for no concurrency limit.
-        interval_ms: Average milliseconds between job starts, or 0 for no rate limit.
-        burst: Number of jobs that may start together after an idle period.
+        concurrency: Maximum number of running jobs, or None.
+        interval_ms: Average milliseconds between job starts, or 0.
+        burst: Number of jobs that may start together after an idle period. It is 1 if no rule names it.
         percent: In place of ``concurrency``, the percentage of the queue's slots that may run jobs, above 0 and up
             to 100. Only for a queue or a tenant.
+        lifts_concurrency: Whether there is no concurrency, whatever the overridden rule says.
+        lifts_rate: Likewise for the rate.
     """
 
     concurrency: int | None = None
     interval_ms: float = 0
-    burst: int = 1
+    burst: int | None = None
     percent: float | None = None
+    lifts_concurrency: bool = False
+    lifts_rate: bool = False
 
     def get_concurrency(self, slots: int) -> int | None:
         """Return the maximum number of running jobs in a queue with so many slots, or None if there is none.

@@ -23,6 +23,7 @@ from celery_strategies.settings.models import (
     MAX_PRIORITY_LEVELS,
     MIN_HEARTBEAT_INTERVAL,
     POOLS,
+    UNLIMITED,
     CheckName,
     LimitRule,
     LimitSettings,
@@ -98,7 +99,8 @@ def parse_limit_rule(
 
     Args:
         setting: The source of the options, used as the prefix of error messages.
-        options: Any of ``to``, ``rate`` and ``burst``. A value of None counts as missing.
+        options: Any of ``to``, ``rate`` and ``burst``. A value of None counts as missing, and
+            ``"unlimited"`` lifts ``to`` or ``rate``.
         is_for_task: Whether the rule is that of a task limit, for which ``to`` cannot be a percentage.
 
     Returns:
@@ -107,7 +109,23 @@ def parse_limit_rule(
     Raises:
         ImproperlyConfigured: An option is invalid, or both ``to`` and ``rate`` are missing.
     """
-    to, rate, burst = options.get("to"), options.get("rate"), options.get("burst")
+    rule = parse_limit_parts(setting, options, is_for_task=is_for_task)
+    if rule.burst and not rule.interval_ms:
+        raise invalid_setting(f"{setting}: burst", rule.burst, "requires a rate")
+    if rule == LimitRule():
+        raise invalid_setting(f"{setting}: to", None, "must be set if there is no rate")
+    return rule
+
+
+def parse_limit_parts(
+    setting: str, options: Mapping[str, object], *, is_for_task: bool
+) -> LimitRule:
+    """Parse the options of ``parse_limit_rule``, without requiring that they make a rule on their own."""
+    lifts_concurrency = options.get("to") == UNLIMITED
+    lifts_rate = options.get("rate") == UNLIMITED
+    to = None if lifts_concurrency else options.get("to")
+    rate = None if lifts_rate else options.get("rate")
+    burst = options.get("burst")
     if is_for_task and to is not None and not str(to).endswith("%"):
         _validate_integer(f"{setting}: to", to, minimum=1)
     try:
@@ -120,15 +138,12 @@ def parse_limit_rule(
             "route the task to a queue of its own and limit that queue"
         )
         raise invalid_setting(f"{setting}: to", f"{rule.percent:g}%", requirement)
-    rule = rule._replace(
+    return rule._replace(
         interval_ms=0 if rate is None else _parse_interval_ms(f"{setting}: rate", rate),
-        burst=1 if burst is None else _validate_integer(f"{setting}: burst", burst, minimum=1),
+        burst=None if burst is None else _validate_integer(f"{setting}: burst", burst, minimum=1),
+        lifts_concurrency=lifts_concurrency,
+        lifts_rate=lifts_rate,
     )
-    if burst is not None and rate is None:
-        raise invalid_setting(f"{setting}: burst", burst, "requires a rate")
-    if to is None and rate is None:
-        raise invalid_setting(f"{setting}: to", None, "must be set if there is no rate")
-    return rule
 
 
 def _parse_interval_ms(setting: str, rate: object) -> float:

@@ -37,7 +37,7 @@ from celery_strategies.ipc.control_log import (
 )
 from celery_strategies.partitions import PartitionStore, open_partitions
 from celery_strategies.publishing.limits import get_rate_limit
-from celery_strategies.settings import parse_limit_rule
+from celery_strategies.publishing.overrides import PARTS, Override
 from celery_strategies.upstream.worker import REVOKE_RETENTION
 from celery_strategies.worker.pools.base import SlotHandle, SlotPool, is_revoking
 
@@ -92,17 +92,18 @@ class ControlStore:
         self.revoke_stores = list(dict.fromkeys([self.partitions.own, self.partitions.default]))
 
     def limit(self, app: Celery, /, **names: object) -> Mapping[str, object]:
-        """Override the limit of a target with ``to``, ``rate`` and ``burst``. Without those, clear the override."""
-        options = {name: names.pop(name) for name in names.keys() & {"to", "rate", "burst"}}
-        target, rule = Target.parse(names), None
-        if options:
-            rule = parse_limit_rule("limit", options, is_for_task=bool(target.task))
-            self.partitions.validate_override(app, target.limit_id, rule)
-        return self._change(
-            target,
-            "limit",
-            lambda each: each.override_limit(target.limit_id, rule, self._worker_id),
-        )
+        """Override the parts ``to``, ``rate`` and ``burst`` of a target's limit, as ``Client.set_limit`` does."""
+        parts = {part: names.pop(part) for part in PARTS if part in names}
+        override = Override.parse(app, Target.parse(names), parts)
+        override.validate(self.partitions.own)
+        answers = []
+
+        def apply(store: PartitionStore) -> None:
+            override.apply(store, self._worker_id)
+            answers.append(override.describe(store))
+
+        reply = self._change(override.target, "limit", apply)
+        return ok(answers[0]) if "ok" in reply else reply
 
     def pause(self, _: Celery, /, seconds: object = None, **names: object) -> Mapping[str, object]:
         """Pause a target, for some seconds or until it is resumed."""

@@ -107,11 +107,12 @@ def test_no_command_is_suggested_that_would_limit_another_tenant(fleet, name):
     assert [each.hint for each in fleet.find()] == ["add slots for jobs"]
 
 
-def test_the_suggested_command_keeps_the_rate_of_the_tenant(fleet, app, store):
+def test_the_suggested_command_keeps_the_rate_of_the_tenant(fleet, app, command):
     Client(app).set_limit(queue="jobs", tenant="acme", rate="100/m", burst=5)
     fleet.run("acme", 4)
     fleet.enqueue("bolt")
-    assert fleet.find()[0].command.endswith("acme --to 75% --rate 100/m --burst 5")
+    answer = command(fleet.find()[0].command.removeprefix("celery strategies "))
+    assert "limited to concurrency 75%, rate 100/m, burst 5" in answer
 
 
 def test_a_limit_that_has_just_been_lowered_is_not_raised_again(fleet, app, store):
@@ -341,7 +342,7 @@ def test_only_a_percentage_is_suggested_for_a_queue_that_is_spread(fleet, app, s
     parts = {"a": idle, "b": collect_snapshot(app, store)}
     cluster = merge_partitions([Partition(name, None, ("jobs",), parts[name]) for name in parts])
     assert [(each.held, each.slots, each.limit) for each in find_crowding(cluster)] == [
-        (4, 4, None if has_rate else {"to": "75%"})
+        (4, 4, {"to": "75%"})
     ]
 
 

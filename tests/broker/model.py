@@ -153,6 +153,21 @@ class Lock:
     active_job: Job | None = None
 
 
+def names_concurrency(rule: LimitRule | None) -> bool:
+    return bool(rule and (rule.concurrency is not None or rule.percent or rule.lifts_concurrency))
+
+
+def combine_rules(*rules: LimitRule | None) -> LimitRule:
+    """Take each part from the first rule that names it."""
+    given = list(filter(None, rules))
+    concurrency = next(filter(names_concurrency, given), LimitRule())
+    rate = next((rule for rule in given if rule.interval_ms or rule.lifts_rate), LimitRule())
+    burst = next((rule.burst for rule in given if rule.burst), None)
+    return concurrency._replace(
+        interval_ms=rate.interval_ms, lifts_rate=rate.lifts_rate, burst=burst
+    )
+
+
 def scale_rule(limit: TaskLimit, workers: int) -> LimitRule:
     """Return the rule of a task limit for a whole fleet."""
     factor = workers if limit.per_worker else 1
@@ -311,23 +326,37 @@ class Model:
 
     # Limits
 
-    def get_rule(self, limit: LimitId) -> LimitRule | None:
-        """Return the rule in force. No override lets a group run two jobs."""
+    def get_sources(self, limit: LimitId) -> list[tuple[LimitRule | None, bool]]:
+        """Return a limit's rules, the strongest first, and whether each is an operator's."""
         state = self.limits[limit]
+        own = (state.override, True)
         if limit.queue is None or limit.scope in ("retry", "resume"):
-            return state.override or state.default
+            return [own, (state.default, False)]
         options = self.options[limit.queue]
         if limit.name is None:
-            return state.override or options.queue_limit
-        if limit.scope == "overall":
-            rule = self.limits[LimitId("tenants")].override or options.tenant_default_limit
-            if (plan := self.plans.get(limit.name, LimitRule())) != LimitRule():
-                rule = (rule or plan)._replace(concurrency=plan.concurrency, percent=plan.percent)
-            return state.override or options.tenant_limits.get(limit.name) or rule
-        rule = state.override or self.limits[LimitId("tenants", limit.queue)].override
-        if options.ordered and not (rule and rule.concurrency == 0):
-            return (rule or LimitRule())._replace(concurrency=1, percent=None)
-        return rule
+            return [own, (options.queue_limit, False)]
+        if limit.scope == "tenant":
+            return [own, (self.limits[LimitId("tenants", limit.queue)].override, True)]
+        return [
+            own,
+            (options.tenant_limits.get(limit.name), False),
+            (self.plans.get(limit.name), False),
+            (self.limits[LimitId("tenants")].override, True),
+            (options.tenant_default_limit, False),
+        ]
+
+    def get_rule(self, limit: LimitId) -> LimitRule | None:
+        """Return the rule in force. No override lets a group run two jobs."""
+        rule = combine_rules(*(rule for rule, _ in self.get_sources(limit)))
+        if (
+            limit.scope == "tenant"
+            and self.options[str(limit.queue)].ordered
+            and rule.concurrency != 0
+        ):
+            rule = rule._replace(concurrency=1, percent=None)
+        if rule.concurrency is None and not rule.percent and not rule.interval_ms:
+            return None
+        return rule._replace(burst=rule.burst or 1)
 
     def _get_next_start(self, limit: LimitId, rule: LimitRule) -> float:
         """Return the theoretical arrival time of a rate. The debt from a slower, earlier rule is dropped."""
@@ -385,13 +414,11 @@ class Model:
             if rule and rule.concurrency is not None:
                 return False  # The job would keep a shared limit.
         for limit in self.get_tenant_limits(job):
-            state, is_overall = self.limits[limit], limit.scope == "overall"
-            default = self.limits[LimitId("tenants", None if is_overall else job.queue)].override
-            has_own = is_overall and (
-                job.tenant in self.options[job.queue].tenant_limits
-                or self.plans.get(str(job.tenant), LimitRule()) != LimitRule()
+            state = self.limits[limit]
+            sources = self.get_sources(limit)
+            is_imposed = next(
+                (imposed for rule, imposed in sources if names_concurrency(rule)), False
             )
-            is_imposed = state.override or (default and not has_own)
             if state.paused_until > self.now or (is_imposed and self.get_room(limit) < 0):
                 return True
         return False
@@ -401,7 +428,7 @@ class Model:
         return [own, own._replace(scope="overall")] if job.tenant else []
 
     def acquire(self, job: Job, limit: LimitId, cost: float | None = None) -> None:
-        if self.get_rule(limit):
+        if self.get_rule(limit) or (limit.scope == "task" and self.limits[limit].default):
             job.acquired.add(limit)
             job.charged[limit] = 1 if cost is None else cost
             self.charge(limit, job.charged[limit])
@@ -424,7 +451,9 @@ class Model:
 
     def _is_permit(self, limit: LimitId) -> bool:
         rule = self.get_rule(limit)
-        return limit.scope == "task" and (not rule or rule.concurrency is not None)
+        return limit.scope == "task" and (
+            not self.limits[limit].default or bool(rule and rule.concurrency is not None)
+        )
 
     def suspend(self, job: Job, until: int = 0) -> bool:
         """Let a job that was just released wait with its permits, if it has any."""
@@ -518,7 +547,8 @@ class Model:
         job.has_state = bool(job.throttled_by and job.throttled_by.scope == "resume")
         job.charged = dict.fromkeys(job.acquired, 0)
         for limit in self.get_fetch_limits(job):
-            self.acquire(job, limit)
+            if limit.scope != "task" or (self.limits[limit].default and self.get_rule(limit)):
+                self.acquire(job, limit)
         job.acquired.update(self.get_tenant_limits(job))
         if self.options[job.queue].tenant_header:  # Even without a rule, for fair share.
             job.acquired.add(LimitId.for_tenant(job.queue, job.tenant or ""))

@@ -19,6 +19,8 @@ def test_a_script_states_its_contract_and_begins_with_a_harmless_write(name):
     for section in ("ARGV", "Returns", "Safe to repeat"):
         assert f"\n-- {section}: " in read_source(name)
     assert not re.search(r"\bkeys\[", load_script(name).source), "a key's name cannot be computed"
+    if name in scripts.READING_SCRIPTS:
+        return
     first_call = re.search(r"redis\.call\(.*", load_script(name).source)[0]
     command = "LPUSHX" if name in PRODUCER_SCRIPTS else "DEL"
     assert first_call.startswith(f"redis.call('{command}', KEYS[#KEYS]")

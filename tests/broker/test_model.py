@@ -43,7 +43,7 @@ from celery_strategies.unique import store as unique_operations
 from celery_strategies.unique.models import UniqueClaim
 from tests.broker.fleet import FAIR, Fleet
 from tests.broker.long_jobs import LongJobSimulation
-from tests.broker.model import Job, State
+from tests.broker.model import Job, State, combine_rules
 from tests.broker.simulated_store import SimulatedStore, use_simulated_clock
 from tests.broker.simulation import PRIORITIES, Simulation, Worker, get_name
 from tests.broker.test_groups import GROUPS
@@ -62,6 +62,7 @@ ONE, TWO, RATE, BURST = map(TaskLimit, ("one[key]", "two", "rate", "burst[key]")
 #: The rules that only queues and tenants can have.
 PERCENT_RULES = (LimitRule(percent=50), LimitRule(percent=75), LimitRule(None, 400, percent=34))
 QUEUE_RULES = (*RULES, *PERCENT_RULES)
+LIFTS = (LimitRule(lifts_concurrency=True), LimitRule(lifts_rate=True))
 TIMED = TaskLimit("timed[key]", LimitRule(1), duration_ms=200)
 PER_WORKER = TaskLimit("per worker", LimitRule(None, 2000), per_worker=True)
 TASKS = [(), (), (ONE, TWO), (TWO, ONE), (RATE, ONE)]
@@ -357,13 +358,17 @@ class RandomRun(LongJobSimulation):
             limit = LimitId.for_task(choice(task).name)
         is_cleared = self.model.limits[limit].override and self.chance(0.7)
         rules = RULES if limit.scope == "task" else QUEUE_RULES
-        self.set_override(limit, None if is_cleared else choice([LimitRule(0), *rules]))
+        self.set_override(limit, None if is_cleared else choice([LimitRule(0), *rules, *LIFTS]))
 
     def set_override(self, limit: LimitId, rule: LimitRule | None) -> None:
         self.log("override", limit, rule)
         self.store.override_limit(limit, rule)
-        self.model.limits[limit].override, self.model.limits[limit].backoff_until = rule, 0
-        self.model.limits[limit].debt = 0
+        state = self.model.limits[limit]
+        state.override = rule and combine_rules(rule, state.override)
+        if rule is None:
+            state.backoff_until = 0
+        if rule is None or rule.interval_ms:
+            state.debt = 0
         self.reconcile()
 
     def pause_or_resume(self) -> None:

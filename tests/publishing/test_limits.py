@@ -79,8 +79,8 @@ def test_setting_overrides_the_decorator(app: Celery) -> None:
     def plain() -> None: ...
 
     assert get_job_limits(sync, configured, ("acme",), {}) == [
-        TaskLimit("crm[acme]", LimitRule(interval_ms=100, burst=3)),
-        TaskLimit("sync", LimitRule(5)),
+        TaskLimit("crm[acme]", LimitRule(1, interval_ms=100, burst=3)),
+        TaskLimit("sync", LimitRule(5, interval_ms=1000)),
     ]
     assert get_job_limits(plain, configured, (), {}) == [TaskLimit("plain", LimitRule(2))]
     assert has_limits(plain, configured)

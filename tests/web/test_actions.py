@@ -83,10 +83,27 @@ def test_weights_and_limits_are_overridden_and_reset(client, send_for_tenants):
     assert "No limits are in use" in client.read("limits")
 
 
+def test_the_dialog_overrides_only_the_fields_that_were_edited(client, app):
+    app.conf.strategies_limits = {"tasks": {"rated": {"to": 4, "rate": "1/h"}}}
+    dialog = "control?action=limit&task=rated&to=4&rate=1/h&burst=1"
+    assert "No field was changed" in client.post(dialog, 400, to="4", rate="1/h", burst="1")
+    assert client.post(dialog, to="2", rate="1/h", burst="1").endswith("concurrency 2, rate 1/h")
+    app.conf.strategies_limits = {"tasks": {"rated": {"to": 4, "rate": "5/h"}}}
+    assert client.post(dialog, to="", rate="1/h", burst="1").endswith("concurrency 4, rate 5/h")
+    assert client.post(dialog, to="4", rate="unlimited", burst="1").endswith("concurrency 4")
+
+
+def test_an_override_for_each_tenant_is_listed_and_can_be_reset(client):
+    client.post("control?action=limit&tenant=*", to="2")
+    assert client.read_rows("limits")[0].startswith("each tenant in all queues override tenants 2")
+    client.post(find_action(client, "limits", "Limit"))
+    assert "No limits are in use" in client.read("limits")
+
+
 def test_a_task_limit_is_overridden(client, app):
     app.conf.strategies_limits = {"tasks": {"rated": {"to": 1}}}
     client.post("control?action=limit&task=rated", rate="5/s")
-    assert client.read_rows("limits") == ["rated override task 5/s 0 0 Limit"]
+    assert client.read_rows("limits") == ["rated override task 1 5/s 0 0 Limit"]
 
 
 def test_purging_a_tenant_keeps_its_failed_jobs_and_other_tenants(
@@ -198,7 +215,7 @@ def test_a_tenant_is_limited_in_all_queues(client, send_for_tenants):
     action = find_action(client, "tenant?name=acme", "Limit in all queues")
     assert client.post(action, to="3") == "tenant acme in all queues: limited to concurrency 3"
     assert client.post(find_action(client, "limits", "Limit")).endswith(
-        "in all queues: reset to its default"
+        "in all queues: reset to its default, unlimited"
     )
 
 

@@ -21,12 +21,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from celery_strategies.admin.formatting import (
-    build_command,
-    format_count,
-    format_duration,
-    format_rate,
-)
+from celery_strategies.admin.formatting import build_command, format_count, format_duration
 from celery_strategies.admin.snapshot import Queue, Snapshot, TenantState
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.operations.limits import Limit
@@ -320,8 +315,4 @@ def _suggest_limit(queues: list[Queue], current: Limit) -> dict[str, str] | None
     percent = next(
         (each for each in percents if 0 <= target - slots * each // 100 <= slots // 100), None
     )
-    options = {"to": f"{percent}%" if percent else str(target)}
-    # The command replaces the tenant's whole rule, so it must repeat the rate.
-    if rate := format_rate(current.interval):
-        options.update(rate=rate, burst=str(current.burst))
-    return options
+    return {"to": f"{percent}%" if percent else str(target)}

@@ -100,7 +100,7 @@ class QueueOptions:
     queue_limit: LimitRule | None = None
     #: The rules of overall limits, which count a tenant's jobs in all queues.
     tenant_limits: Mapping[str, LimitRule] = field(default_factory=dict)
-    #: The rule for each tenant that is not in ``tenant_limits``.
+    #: The rule for each tenant, in the parts that its entry in ``tenant_limits`` does not name.
     tenant_default_limit: LimitRule | None = None
     #: An operator's rule for each tenant's jobs in this queue. Only scripts set this field.
     tenant_default_override: LimitRule | None = None

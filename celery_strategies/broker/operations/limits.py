@@ -9,21 +9,19 @@ import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
-from celery_strategies.broker.batching import execute_batched
 from celery_strategies.broker.models import LimitId, QueueOptions
-from celery_strategies.broker.models.queues import parse_rule
+from celery_strategies.broker.models.queues import serialize_rule
 from celery_strategies.broker.operations.workers import RunningJob
 from celery_strategies.broker.store import Store
 from celery_strategies.settings import LimitRule
+from celery_strategies.utils import batched
 
 #: For how many seconds the unused part of a rate counts as demand for more slots.
 UNUSED_RATE_WINDOW = 10
-#: The fields of a limit's hash that operators see.
-LIMIT_FIELDS = (
-    *LimitRule._fields,
-    *("workers", "next_start", "paused_until", "override", "backoff_until", "total_cost"),
-)
+#: How many limits one script call reads.
+LIMITS_PER_READ = 100
 
 
 @dataclass(frozen=True)
@@ -58,8 +56,8 @@ class Limit:
 
     @property
     def is_active(self) -> bool:
-        """Whether the limit has a concurrency, a rate or a pause."""
-        return bool(self.concurrency or self.interval or self.paused_until)
+        """Whether the limit has a concurrency, a rate or a pause, or an operator has lifted it."""
+        return bool(self.concurrency or self.interval or self.paused_until or self.is_overridden)
 
     @property
     def is_suspended(self) -> bool:
@@ -100,80 +98,85 @@ class Limit:
 
 
 def get_overrides(store: Store, now: float) -> dict[LimitId, Limit]:
-    """Return the limits that an operator has overridden or paused. Configured rules are not applied."""
+    """Return the limits that an operator has overridden or paused. The rules in queue options are not applied."""
     members = store.scan_items("ZSCAN", store.keys.overrides)
     limits = get_limits(store, [LimitId.parse(member.decode()) for member, _ in members], now)
     return {each.id: each for each in limits.values() if each.is_overridden or each.paused_until}
 
 
-def get_limits(
-    store: Store, limit_ids: Sequence[LimitId], now: float, options: QueueOptions | None = None
-) -> dict[LimitId, Limit]:
-    """Return the state of limits, as ``get_state`` in ``lua/limits/_limits.lua`` computes it.
+def get_default_overrides(
+    store: Store, now: float, by_queue: Mapping[str, QueueOptions]
+) -> list[Limit]:
+    """Return the limits that an operator has given the tenant ``*``, in single queues or in all."""
+    scopes: dict[str | None, QueueOptions] = {
+        queue: options for queue, options in by_queue.items() if options.tenant_default_override
+    }
+    if store.connection.execute("HEXISTS", store.keys.plans, ""):
+        scopes[None] = get_overall_options(by_queue)
+    return [
+        replace(limit, is_overridden=True)
+        for queue, options in scopes.items()
+        for limit in get_limits(store, [LimitId("tenants", queue)], now, options).values()
+    ]
 
-    Unlike that function, this one does not reset a next start that is too far ahead.
+
+def get_overall_options(by_queue: Mapping[str, QueueOptions]) -> QueueOptions:
+    """Return options for the overall limit of a tenant that is in no queue. All queues with tenants have its rule."""
+    with_tenants = (options for options in by_queue.values() if options.tenant_header)
+    return next(with_tenants, QueueOptions(has_tenant_rules=True))
+
+
+def get_limits(
+    store: Store,
+    limit_ids: Sequence[LimitId],
+    now: float,
+    options: QueueOptions | None = None,
+    assumed: LimitRule | None = None,
+) -> dict[LimitId, Limit]:
+    """Return the state of limits, with the rules that ``lua/limits/_precedence.lua`` puts in force.
+
+    Unlike a fetch, this does not reset a next start that is too far ahead.
 
     Args:
         store: The broker connection.
         limit_ids: Task limits, or the limits of one queue and its tenants.
         now: Pauses and back-offs that have ended by then are left out.
-        options: That queue's options, which supply the rules that are not overridden.
+        options: That queue's options, which supply the parts that are not overridden.
+        assumed: Supplies them for a task limit whose rule no slot has stored.
     """
-    hashes = execute_batched(
-        store, [("HMGET", store.keys.limit(each), *LIMIT_FIELDS) for each in limit_ids]
-    )
-    names = ["", *(str(each.name) for each in limit_ids if each.scope == "overall")]
-    names = names if options and options.has_tenant_rules else []
-    entries = execute_batched(store, [("HGET", store.keys.plans, name) for name in names])
-    plans = {
-        name: parse_rule(json.loads(entry))
-        for name, entry in zip(names, entries, strict=True)
-        if entry
-    }
+    encoded_options = (options or QueueOptions()).encode()
+    encoded_rule = json.dumps(serialize_rule(assumed)) if assumed else None
+    replies = []
+    for batch in batched(limit_ids, LIMITS_PER_READ):
+        replies += store.run_script(
+            "read_limits", encoded_options, encoded_rule, *map(LimitId.encode, batch)
+        )
     return {
-        limit_id: _parse_limit(limit_id, values, now, options, plans)
-        for limit_id, values in zip(limit_ids, hashes, strict=True)
+        limit_id: _parse_limit(limit_id, json.loads(reply), now)
+        for limit_id, reply in zip(limit_ids, replies, strict=True)
     }
 
 
-def _parse_limit(
-    limit_id: LimitId,
-    values: Sequence[bytes | None],
-    now: float,
-    options: QueueOptions | None,
-    plans: Mapping[str, LimitRule],
-) -> Limit:
-    """Return the state of a limit from the values of its ``LIMIT_FIELDS``, and the entries of ``_plans.lua``."""
-    state = {name: float(value) for name, value in zip(LIMIT_FIELDS, values, strict=True) if value}
-    concurrency, interval_ms, burst, percent = map(state.get, LimitRule._fields)
-    is_from_header = False
-    if options and concurrency is None and interval_ms is None and percent is None:
-        configured = options.tenant_default_override if limit_id.name else options.queue_limit
-        name, plan = str(limit_id.name), None
-        if limit_id.scope == "overall" and not (configured := options.tenant_limits.get(name)):
-            configured, plan = plans.get("", options.tenant_default_limit), plans.get(name)
-        concurrency, interval_ms, burst, percent = configured or LimitRule()
-        if plan and (plan.concurrency or plan.percent):
-            concurrency, percent, is_from_header = plan.concurrency, plan.percent, True
-    if options and options.ordered and limit_id.scope == "tenant" and limit_id.name:
-        concurrency, percent = 1 if concurrency is None else min(concurrency, 1), None
-    # Celery's rate_limit is per worker.
-    interval = (interval_ms or 0) / 1000 / (state.get("workers") or 1)
-    rate_allows_at = state.get("next_start", 0) / 1000 - interval * ((burst or 1) - 1)
-    pause, backoff = (state.get(name, 0) / 1000 for name in ("paused_until", "backoff_until"))
+def _parse_limit(limit_id: LimitId, state: Mapping[str, Any], now: float) -> Limit:
+    """Return the state of a limit from its entry in the reply of ``read_limits.lua``."""
+    interval = state.get("interval_ms", 0) / 1000
+    burst = int(state.get("burst", 1))
+    rate_allows_at = float(state.get("next_start", 0)) / 1000 - interval * (burst - 1)
+    pause = float(state.get("paused_until", 0)) / 1000
+    backoff = float(state.get("backoff_until", 0)) / 1000
     # A delay is stored as a pause, but nobody can resume it.
     if limit_id.scope in ("retry", "resume"):
         return Limit(limit_id, available_at=pause)
     return Limit(
         limit_id,
-        concurrency=None if concurrency is None else int(concurrency),
-        percent=percent,
+        concurrency=int(state["concurrency"]) if "concurrency" in state else None,
+        percent=state.get("percent"),
         interval=interval,
-        burst=int(burst or 1),
+        burst=burst,
         available_at=max(rate_allows_at, backoff or -math.inf),
         paused_until=pause if pause > now else None,
         backoff_until=backoff if backoff > now else None,
         is_overridden=bool(state.get("override")),
-        total_cost=state.get("total_cost"),
-        is_from_header=is_from_header,
+        total_cost=float(state["total_cost"]) if "total_cost" in state else None,
+        is_from_header=state.get("concurrency_source") == "plan",
     )

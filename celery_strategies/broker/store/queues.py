@@ -31,19 +31,23 @@ class QueueOperations(BaseStore):
     """The operations on whole queues and limits."""
 
     def set_default_limit(self, limit: LimitId, rule: LimitRule) -> None:
-        """Change the rule of a task limit, unless an operator has overridden it."""
-        self.run_script("set_limit", limit.encode(), json.dumps(serialize_rule(rule)), "default")
+        """Change the rule that the code gives a task limit. The parts that an operator has overridden still win."""
+        self.run_script("set_limit", limit.encode(), json.dumps(serialize_rule(rule)))
 
     def override_limit(
-        self, limit: LimitId, rule: LimitRule | None, worker_id: str | None = None
+        self,
+        limit: LimitId,
+        rule: LimitRule | None,
+        worker_id: str | None = None,
+        *,
+        restored: Sequence[str] = (),
     ) -> None:
-        """Set a rule that takes precedence over code and settings. None clears the override.
+        """Override the parts of a limit that a rule names, and no longer the *restored* ones. None restores all.
 
-        Clearing restores no stored rule: a task limit has none until a slot next acquires it. For a queue,
-        the jobs that are already running are counted at once: those of all workers, or of *worker_id*.
+        For a queue, the jobs that are already running are counted at once: those of all workers, or of *worker_id*.
         """
-        encoded = json.dumps(serialize_rule(rule or LimitRule()))
-        self.run_script("set_limit", limit.encode(), encoded, "override" if rule else "cleared")
+        encoded = json.dumps(serialize_rule(rule)) if rule else None
+        self.run_script("override_limit", limit.encode(), encoded, *restored)
         if limit.scope == "queue":
             if worker_id is None:
                 self.reconcile_running()

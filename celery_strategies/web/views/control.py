@@ -66,6 +66,23 @@ def _get_field(name: str) -> str:
     return request.form.get(name, "").strip()
 
 
+def _get_edited_parts() -> dict[str, Any]:
+    """Return the parts of a limit that differ from what the dialog has shown, or none if all fields are empty."""
+    labels = {"to": "concurrency", "rate": "rate", "burst": "burst"}
+    parts: dict[str, Any] = {}
+    if not any(map(_get_field, labels)):
+        return parts
+    for name, label in labels.items():
+        if name in request.form and _get_field(name) != request.args.get(name, ""):
+            text = _get_field(name) or "default"
+            # A rate or a percentage is validated with the rest of the rule.
+            is_text = name == "rate" or "%" in text or text in ("unlimited", "default")
+            parts[name] = text if is_text else parse_integer(label, text)
+    if not parts:
+        raise ValueError("No field was changed.")
+    return parts
+
+
 def _apply(client: Client, action: str, target: dict[str, Any]) -> Change:
     """Call the action's method with the fields of the dialog."""
     if action == "pause":
@@ -76,12 +93,7 @@ def _apply(client: Client, action: str, target: dict[str, Any]) -> Change:
     if action == "weight":
         return client.set_weight(float(text) if (text := _get_field("weight")) else None, **target)
     if action == "limit":
-        for name, label in {"to": "concurrency", "rate": "rate", "burst": "burst"}.items():
-            if text := _get_field(name):
-                # A rate or a percentage is validated with the rest of the rule.
-                is_text = name == "rate" or (name == "to" and "%" in text)
-                target[name] = text if is_text else parse_integer(label, text)
-        return client.set_limit(**target)
+        return client.set_limit(**target, **_get_edited_parts())
     max_jobs = parse_integer("jobs", _get_field("max_jobs"))
     max_bytes = parse_integer("bytes", text) if (text := _get_field("max_bytes")) else None
     max_age = int(parse_duration(_get_field("max_age")))

@@ -110,7 +110,7 @@ def list_workers() -> Response:
 def list_limits() -> Response:
     """List the limits in use, and the pauses."""
     table = build_table(
-        get_snapshot().get_active_limits(),
+        [*get_snapshot().default_overrides.values(), *get_snapshot().get_active_limits()],
         columns.LIMIT_COLUMNS,
         is_paused=lambda limit: limit.paused_until,
     )

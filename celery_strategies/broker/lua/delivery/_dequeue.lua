@@ -83,9 +83,10 @@ end
 local function acquire_limits(reservation, states)
   for limit_id, state in pairs(states) do
     local _, _, tenant = ids.parse_limit(limit_id)
-    if state.has_rule and not tenant then -- serve_tenant() has counted the job for its tenant.
+    -- serve_tenant() has counted the job for its tenant. The slot acquires a limit whose whole rule only it knows.
+    if state.has_rule and not tenant and not state.is_undeclared then
       limits.acquire(limit_id, reservation, state)
-    elseif state.interval_ms > 0 then
+    elseif tenant and state.interval_ms > 0 then
       limits.charge(limit_id, state, 1)
     end
     if state.kept_for == reservation.queue then

@@ -1,5 +1,5 @@
 -- Acquire all task limits of a reserved job, or none. If one has no capacity, end the reservation and throttle the job.
--- The given rules replace the stored ones, unless an operator has overridden those.
+-- The given rules replace the stored ones. The parts that an operator has overridden still win.
 -- A job needs one unit of a rate to start. Its whole cost is then charged, which may leave a debt.
 -- A job that resumes has paid for its start. It is charged to no rate, and goes before the jobs that wait.
 -- ARGV: prefix, delivery tag, limits (JSON array of {id, rule, per_worker, duration_ms, cost}; see TaskLimit in
@@ -139,7 +139,7 @@ for _, request in ipairs(requests) do
     scale_by_workers(request.id, request.rule)
   end
   request.rule.author = reservations.parse_tag(reservation.tag)
-  limit_rules.set(request.id, request.rule, 'default')
+  limit_rules.declare(request.id, request.rule)
   requested[request.id] = true
   if not keep_if_held(request) then
     request.state = limits.get_state_in(queue, request.id)
@@ -152,7 +152,7 @@ for _, request in ipairs(requests) do
 end
 
 if throttled_by and not requested[throttled_by] then
-  limit_rules.set(throttled_by, {}, 'default') -- The limit was removed from the code.
+  limit_rules.declare(throttled_by, {}) -- The limit was removed from the code.
 end
 if resumes then
   for _, limit_id in ipairs(reservation.limits or {}) do

@@ -4,9 +4,7 @@ local limits = require('limits')
 local limit_rules = {}
 
 local RULE_FIELDS = {
-  'override',
   'concurrency',
-  'percent',
   'interval_ms',
   'burst',
   'workers',
@@ -31,17 +29,11 @@ local function note_change(limit_id, needed_ms)
   end
 end
 
--- Replace a limit's rule with one that has any of the RULE_FIELDS. `source` is 'default' (from code; ignored while an
--- override exists), 'override' (from an operator) or 'cleared' (removes the override and writes `rule`; no earlier
--- default is kept). If more than BOOKKEEPING changes, refreshes the expiry and marks the limit as changed. Also
--- sets `rule.override` in the caller's table.
-function limit_rules.set(limit_id, rule, source)
+-- Store the rule that the code gives a task limit, which has any of the RULE_FIELDS. An override is stored beside it: see
+-- _precedence.lua. If more than BOOKKEEPING changes, refreshes the expiry and marks the limit as changed.
+function limit_rules.declare(limit_id, rule)
   local key = keys.limit(limit_id)
   local stored = call('HMGET', key, unpack(RULE_FIELDS))
-  if stored[1] and source == 'default' then
-    return
-  end
-  rule.override = source == 'override' and 1 or nil
   local is_changed = false
   for i, field in ipairs(RULE_FIELDS) do
     local value = rule[field] and tostring(rule[field]) or false
@@ -55,12 +47,20 @@ function limit_rules.set(limit_id, rule, source)
   end
 end
 
+-- Replace a limit's override, or remove it with nil. Refreshes the limit's expiry and marks it as changed.
+function limit_rules.override(limit_id, override)
+  local key = keys.limit(limit_id)
+  commands.set_or_delete(key, 'override', override and cjson.encode(override))
+  note_change(limit_id, tonumber(call('HGET', key, 'interval_ms')) or 0)
+  limit_rules.update_index(limit_id)
+end
+
 -- Remove a task limit's rule if the worker that stored it has left. A throttled job is then fetched, and its slot
 -- stores the rule of the current code before the job can start. An override stays.
 function limit_rules.drop_if_orphaned(limit_id)
   local author = call('HGET', keys.limit(limit_id), 'author')
   if author and call('HEXISTS', keys.worker(author), 'registered') == 0 then
-    limit_rules.set(limit_id, {}, 'default')
+    limit_rules.declare(limit_id, {})
   end
 end
 

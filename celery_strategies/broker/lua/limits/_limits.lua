@@ -4,6 +4,7 @@
 -- capacity again, the first waiter of each queue is unblocked. Nothing is reserved for a waiter, so a worker that dies
 -- before fetching holds up no other worker.
 local fair_share = require('fair_share')
+local precedence = require('precedence')
 local queues = require('queues')
 local running = require('running')
 local wait_lists = require_lazily('wait_lists')
@@ -31,7 +32,6 @@ local STATE_FIELDS = {
   'interval_ms',
   'burst',
   'concurrency',
-  'percent',
   'workers',
   'debt',
   'head_start',
@@ -45,23 +45,6 @@ function limits.mark_changed(limit_id)
   this_call.changed_limits[limit_id] = true
 end
 
--- Return the rule of a queue, tenant or overall limit that has none of its own, or nil.
-local function get_configured_rule(options, queue, tenant)
-  if not tenant then
-    return queue and options.queue_limit
-  elseif queue then
-    return options.tenant_default_override
-  elseif options.tenant_limits and options.tenant_limits[tenant] then
-    return options.tenant_limits[tenant]
-  end
-  -- A plan (see _plans.lua) replaces the concurrency of the default rule, and keeps its rate.
-  local stored = queues.has_tenant_rules(options) and call('HMGET', keys.plans, tenant, ids.NO_TENANT) or {}
-  local plan = commands.decode(stored[1], keys.plans) or {}
-  local default = commands.decode(stored[2], keys.plans) or options.tenant_default_limit or {}
-  plan.interval_ms, plan.burst = default.interval_ms, default.burst
-  return (plan.concurrency or plan.percent) and plan or default
-end
-
 -- Return the current state of a limit. `options` are those of the limit's queue, if the caller has them.
 --   has_capacity  whether a job may start now
 --   is_blocked    whether anything but the rate is in the way
@@ -71,29 +54,24 @@ end
 --   available_at  the time (ms) from which rate, pause and back-off allow a start
 --   has_rule      whether there is a concurrency or a rate
 --   has_costs, head_start   see wait_lists.give_head_start()
---   interval_ms, burst, next_start (the theoretical arrival time of GCRA), is_backing_off, override ('1' or false)
+--   interval_ms, burst, next_start (the theoretical arrival time of GCRA), is_backing_off, override (JSON or false)
 --   is_paused     whether a pause is in the way
---   is_imposed    whether the rule is an operator's
+--   is_imposed    whether the concurrency is an operator's
+--   is_undeclared whether this is a task limit whose rule no slot has stored, so that a part may be missing
 --   concurrency, percent, is_last_place, kept_for, kept_until  see narrow()
--- A limit without a stored rule takes the rule from the options. An overall limit needs those of the job's queue.
+-- An overall limit needs the options of the job's queue.
 function limits.get_state(limit_id, options)
-  local _, queue, tenant = ids.parse_limit(limit_id)
+  local scope, queue = ids.parse_limit(limit_id)
   options = options or queue and queues.get_options(queue) or {}
   local stored = call('HMGET', keys.limit(limit_id), unpack(STATE_FIELDS))
   local override, total_cost, next_start, paused_until, held_until, backoff_until, interval_ms, burst = unpack(stored)
-  local rule, concurrency, percent, workers, debt, head_start, kept_for, kept_until = {}, unpack(stored, 9)
-  concurrency, interval_ms, burst = tonumber(concurrency), tonumber(interval_ms), tonumber(burst)
-  if not concurrency and not percent and not interval_ms then
-    rule = get_configured_rule(options, queue, tenant) or {}
-    concurrency, percent, interval_ms, burst = rule.concurrency, rule.percent, rule.interval_ms, rule.burst
-  end
-  if (queue or tenant) and tonumber(percent) then
-    concurrency = require('slots').get_concurrency(queue, tonumber(percent))
-  end
-  if queue and tenant and queues.is_group(options, tenant) then
-    concurrency = math.min(concurrency or 1, 1) -- An override can slow a group down, but cannot break its order.
-  end
-  interval_ms, burst, next_start = (interval_ms or 0) / (tonumber(workers) or 1), burst or 1, tonumber(next_start) or 0
+  local concurrency, workers, debt, head_start, kept_for, kept_until = unpack(stored, 9)
+  local declared = precedence.parse_declared(concurrency, interval_ms, burst, workers)
+  local rule = precedence.resolve(limit_id, override, declared, options)
+  concurrency = rule.percent and require('slots').get_concurrency(queue, rule.percent) or rule.concurrency
+  interval_ms = rule.interval_ms or 0
+  burst = rule.burst or 1
+  next_start = tonumber(next_start) or 0
   local now = clock.now_ms
   if next_start > now + interval_ms * math.max(burst, tonumber(debt) or 0) then
     next_start = now -- No rate gets this far ahead: the clock was set back, or the rule has changed.
@@ -122,9 +100,10 @@ function limits.get_state(limit_id, options)
     is_backing_off = backoff_until > now,
     override = override,
     is_paused = (tonumber(paused_until) or 0) > now,
-    is_imposed = override or rule.override,
+    is_imposed = rule.concurrency_source == 'operator',
+    is_undeclared = scope == 'task' and not declared,
     concurrency = concurrency,
-    percent = tonumber(percent),
+    percent = rule.percent,
     is_last_place = excess == -1,
     kept_for = kept_ms > 0 and kept_ms <= KEEP_MS and kept_for,
     kept_until = now + kept_ms,

@@ -28,7 +28,7 @@ function permits.keep(reservation, is_delayed)
   for _, limit_id in ipairs(reservation.has_state and reservation.limits or {}) do
     local state = ids.parse_limit(limit_id) == 'task' and limits.get_state(limit_id)
     -- In a deploy, a limit may have no rule for a while: see limit_rules.drop_if_orphaned().
-    local is_permit = state and (state.saturated ~= nil or not state.has_rule)
+    local is_permit = state and (state.saturated ~= nil or state.is_undeclared)
     table.insert(is_permit and kept or others, limit_id)
   end
   if #kept == 0 then

@@ -31,7 +31,7 @@ local MAX_HEAD_START_MS = 1000
 
 -- Return the virtual time of one job of a tenant on a task limit's wait list, which is coarser than that of fair share.
 local function get_step(queue, priority, tenant, limit_id)
-  local is_rate = call('HEXISTS', keys.limit(limit_id), 'interval_ms') == 1
+  local is_rate = require('precedence').read(limit_id, {}).interval_ms ~= nil
   local stride = fair_share.get_stride(queue, priority, tenant, is_rate)
   return math.max(1, math.min(MAX_STEP, math.floor(DEFAULT_STEP * stride / fair_share.DEFAULT_STRIDE + 0.5)))
 end

@@ -1,0 +1,113 @@
+"""An operator's change of a limit, as the client and remote control both validate, apply and describe it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from celery import Celery
+from kombu import Queue
+
+from celery_strategies.broker.models import LimitId, QueueOptions
+from celery_strategies.broker.models.ids import Target
+from celery_strategies.broker.operations.limits import Limit, get_limits, get_overall_options
+from celery_strategies.broker.operations.queries import get_queue_options, get_time
+from celery_strategies.broker.queues import build_queue_options
+from celery_strategies.errors import invalid_setting
+from celery_strategies.partitions import PartitionStore
+from celery_strategies.publishing.limits import find_declared_rule
+from celery_strategies.settings import LimitRule, parse_limit_parts, read_settings
+from celery_strategies.utils import format_rate
+
+#: The parts of a limit, as users name them.
+PARTS = ("to", "rate", "burst")
+#: The value that returns one part to the code or the settings.
+DEFAULT = "default"
+
+
+@dataclass(frozen=True)
+class Override:
+    """A change of some parts of a target's limit."""
+
+    app: Celery
+    target: Target
+    #: The new parts. None restores all parts.
+    rule: LimitRule | None = None
+    restored: tuple[str, ...] = ()
+
+    @classmethod
+    def parse(cls, app: Celery, target: Target, parts: Mapping[str, object]) -> Override:
+        """Return the change that some of ``PARTS`` describe. Raise ImproperlyConfigured if it is invalid."""
+        if not parts:
+            return cls(app, target)
+        if all(value is None for value in parts.values()):
+            raise invalid_setting("limit: to", None, "must be set if there is no rate")
+        if target.task and ("[KEY]" in target.task or "[TENANT]" in target.task):
+            requirement = "must have a real key or tenant in its brackets. To change all, use strategies_limits"
+            raise invalid_setting("limit: task", target.task, requirement)
+        values = {part: value for part, value in parts.items() if value != DEFAULT}
+        rule = parse_limit_parts("limit", values, is_for_task=bool(target.task))
+        return cls(app, target, rule, tuple(parts.keys() - values.keys()))
+
+    def validate(self, store: PartitionStore) -> None:
+        """Raise ImproperlyConfigured for a burst without a rate, or a rule that partitions cannot enforce together."""
+        if (rule := self.rule) is None:
+            return
+        store.partitions.validate_override(self.app, self.target.limit_id, rule)
+        if rule.burst and not rule.interval_ms:
+            home = store.partitions.get_mapped(self.target.queue)[0] if self.target.queue else store
+            if rule.lifts_rate or not read_limit(self.app, home, self.target.limit_id).interval:
+                raise invalid_setting("limit: burst", rule.burst, "requires a rate")
+
+    def apply(self, store: PartitionStore, worker_id: str | None = None) -> None:
+        """Make the change in one partition."""
+        store.override_limit(self.target.limit_id, self.rule, worker_id, restored=self.restored)
+
+    def describe(self, store: PartitionStore) -> str:
+        """Return the answer to the change, with the whole rule that is now in force."""
+        rule = _format_rule(read_limit(self.app, store, self.target.limit_id))
+        result = f"limited to {rule}" if rule else "unlimited"
+        if self.rule is None:
+            result = f"reset to its default, {result}"
+        if self.target.queue and self.target.tenant:
+            overall = read_limit(self.app, store, self.target._replace(queue=None).limit_id)
+            if overall_rule := _format_rule(overall):
+                result += f". Its limit in all queues also applies: {overall_rule}"
+        return f"{self.target.describe(is_limit=True)}: {result}"
+
+
+def read_limit(app: Celery, store: PartitionStore, limit_id: LimitId) -> Limit:
+    """Return a limit with its whole rule. The app supplies what no worker has stored yet."""
+    settings = read_settings(app.conf)[0]
+    now = get_time(store)
+    if limit_id.scope == "task":
+        declared = find_declared_rule(app, settings.limits, str(limit_id.name))
+        return get_limits(store, [limit_id], now, assumed=declared)[limit_id]
+    by_queue = get_queue_options(store)
+    options = (
+        by_queue.get(limit_id.queue, QueueOptions())
+        if limit_id.queue
+        else get_overall_options(by_queue)
+    )
+    if not (options.tenant_header or options.queue_limit):
+        configured = build_queue_options(Queue(limit_id.queue or ""), settings)
+        options = replace(
+            configured,
+            tenant_default_override=options.tenant_default_override,
+            has_tenant_rules=True,
+        )
+    return get_limits(store, [limit_id], now, options)[limit_id]
+
+
+def _format_rule(limit: Limit) -> str:
+    """Return the parts that a limit has, such as ``concurrency 4, rate 10/m``."""
+    parts = []
+    if limit.percent is not None:
+        parts.append(f"concurrency {limit.percent:g}%")
+    elif limit.concurrency is not None:
+        parts.append(f"concurrency {limit.concurrency}")
+    if limit.interval:
+        parts.append(f"rate {format_rate(limit.interval)}")
+        if limit.burst > 1:
+            parts.append(f"burst {limit.burst}")
+    return ", ".join(parts)
