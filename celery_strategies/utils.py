@@ -56,3 +56,11 @@ def format_rate(interval: float) -> str | None:
         if count >= 1 and count.is_integer():
             return f"{count:.0f}/{unit}"
     return f"{1 / interval:g}/s"
+
+
+def encode_prefix(text: str, max_bytes: int) -> bytes:
+    """Return the whole characters of a text that fit into some bytes of UTF-8."""
+    encoded = text.encode(errors="replace")
+    if len(encoded) <= max_bytes:
+        return encoded
+    return encoded[:max_bytes].decode(errors="ignore").encode()

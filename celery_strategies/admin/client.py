@@ -7,7 +7,7 @@ import os
 import time
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import wraps
 from itertools import islice
@@ -37,6 +37,7 @@ from celery_strategies.admin.models import (
     CancelResult,
     Change,
     FailureGroup,
+    FailureGroups,
     Job,
     JobPage,
     JobSelector,
@@ -316,25 +317,32 @@ class Client:
             has_more=limit is not None and len(jobs) > limit,
             timed_out=timed_out,
             may_be_incomplete=was_classifying or search.is_classifying(),
-            unknown_age=len(search.unknown_age),
+            left_out=search.left_out,
             now=search.now,
         )
 
     @_connected
-    def group_failures(self, selector: JobSelector = ALL_JOBS) -> Sequence[FailureGroup]:
+    def group_failures(self, selector: JobSelector = ALL_JOBS) -> FailureGroups:
         """Return the selected failed jobs by exception class and task, the largest group first.
 
         Args:
-            selector: The jobs to group. Its states are ignored.
+            selector: The jobs to group. Only failed jobs are considered.
+
+        Raises:
+            StrategiesError: The selector excludes failed jobs.
         """
+        if JobState.FAILED not in selector.get_states():
+            raise StrategiesError("only jobs that are failed have errors")
+        search = Search(self.app, self.store, selector.replace(states=[JobState.FAILED]))
         counts = Counter[tuple[str, str | None]]()
         latest: dict[tuple[str, str | None], Job] = {}
-        for job in Search(self.app, self.store, selector.replace(states=[JobState.FAILED])):
+        for job in search:
             assert job.failure is not None
             key = job.failure.error, job.task
             counts[key] += 1
             latest.setdefault(key, job)
-        return [FailureGroup(*key, count, latest[key]) for key, count in counts.most_common()]
+        groups = [FailureGroup(*key, count, latest[key]) for key, count in counts.most_common()]
+        return FailureGroups(groups, search.left_out)
 
     @_connected
     def retry(

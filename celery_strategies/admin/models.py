@@ -17,6 +17,11 @@ from celery_strategies.broker.models.ids import parse_name
 from celery_strategies.broker.operations.browse import StoredJob
 from celery_strategies.unique.models import UniqueMode
 
+#: Celery ends a value with three dots where it has left out the rest of a text or of a collection.
+_CUT = r"""\.\.\.(?:['")\]},]| \{|$)"""
+#: Arguments as Celery writes them, unless the producer has passed its own text.
+_CALL = re.compile(r"[(\[].*[)\]] \{.*\}", re.DOTALL)
+
 
 @dataclass(frozen=True)
 class JobFailure:
@@ -135,6 +140,7 @@ class JobSelector:
             or chord that no job has published has no root, so pass the id of its `GroupResult`.
         arguments: Words that all occur in the job's arguments as Celery logs them, or in its task's name, in any case.
             `query 548` finds `run_query(548)` and `run(query_id=548)`. Words match whole, so not `run_query(15480)`.
+            Celery shortens long and deeply nested arguments. A result counts the jobs that were left out for that.
         error: The name of an exception class, in which `*` matches any text. Only failed jobs have one.
         reason: Text that a failed job's reason contains, ignoring case.
         worker: The name of the worker that runs the job, or on which it has ended.
@@ -203,14 +209,15 @@ class JobSelector:
             states &= {JobState.RUNNING, *FINISHED_STATES}
         return states
 
-    def matches(self, job: Job, now: float) -> bool | None:
-        """Return whether a job is selected, or None if that depends on its age, which is unknown.
+    def find_doubts(self, job: Job, now: float) -> list[str] | None:
+        """Return None if a job fails a condition. Otherwise return why some cannot be checked, if any cannot.
+
+        Only a job with an empty list is selected.
 
         Args:
             job: The job.
             now: The current time.
         """
-        failure = job.failure
         if not (
             self.queue in (None, job.queue)
             and self.tenant in (None, job.tenant)
@@ -218,18 +225,32 @@ class JobSelector:
             and self.worker in (None, job.worker)
             and (self.states is None or job.state in self.states)
             and (self.ids is None or job.id in self.ids)
-            and _has_words(job, self.arguments)
-            and _matches_pattern(self.task, job.task)
-            and _matches_pattern(self.error, failure.error if failure else None)
-            and (not self.reason or (failure and self.reason.lower() in failure.reason.lower()))
+            and _matches_pattern(self.error, job.failure.error if job.failure else None)
         ):
-            return False
-        if self.older_than is None and self.newer_than is None:
-            return True
-        if job.since is None:
             return None
-        age = max(0, now - job.since)
-        return (self.older_than or 0) <= age and (self.newer_than is None or age < self.newer_than)
+        # For each condition that is not met: what is missing from the job, or None if nothing is.
+        gaps: list[str | None] = []
+        if not _matches_pattern(self.task, job.task):
+            gaps.append(None if job.task else "task unknown")
+        if not _has_words(job, self.arguments):
+            gaps.append(_find_gap(job.arguments or ""))
+        reason = job.failure.reason if job.failure else ""
+        if self.reason and self.reason.lower() not in reason.lower():
+            gaps.append("reason cut short" if " characters omitted] " in reason else None)
+        if self.older_than is not None or self.newer_than is not None:
+            max_age = math.inf if self.newer_than is None else self.newer_than
+            if job.since is None:
+                gaps.append("age unknown")
+            elif not (self.older_than or 0) <= max(0, now - job.since) < max_age:
+                return None
+        return None if None in gaps else list(filter(None, gaps))
+
+
+def _find_gap(arguments: str) -> str | None:
+    """Return why the text of a job's arguments may lack some of them, or None if it is complete."""
+    if re.search(_CUT, arguments):
+        return "arguments cut short"
+    return None if _CALL.fullmatch(arguments) else "arguments hidden"
 
 
 def _has_words(job: Job, words: str | None) -> bool:
@@ -243,7 +264,8 @@ def _compile_words(words: str) -> list[re.Pattern[str]]:
     """Split a text, which may be written as a call. A word cannot begin or end between two letters or digits."""
     edge = "(?:(?<![a-z0-9])|(?![a-z0-9]))"
     parts = re.findall(r"[^\s=,()]+", words.casefold())
-    return [re.compile(edge + re.escape(word) + edge) for word in parts]
+    # A word before a cut may be the beginning of a longer one.
+    return [re.compile(f"{edge}{re.escape(word)}{edge}(?!{_CUT})") for word in parts]
 
 
 def _matches_pattern(pattern: str | None, name: str | None) -> bool:
@@ -268,7 +290,8 @@ class JobPage:
         has_more: Whether more jobs match.
         timed_out: Whether the search has ended early, so that more jobs may match.
         may_be_incomplete: Whether a backlog was being classified, so that jobs may be missing from the page.
-        unknown_age: The number of jobs that were left out only because their age is unknown.
+        left_out: The number of jobs that may match but could not be read in full, by the reason, such as
+            `arguments cut short` or `age unknown`. It covers the jobs that were read until the page was full.
         now: When the search began, by the Redis clock.
     """
 
@@ -276,7 +299,7 @@ class JobPage:
     has_more: bool
     timed_out: bool
     may_be_incomplete: bool
-    unknown_age: int
+    left_out: Mapping[str, int]
     now: float
 
     @property
@@ -302,6 +325,18 @@ class FailureGroup:
     latest: Job
 
 
+class FailureGroups(list[FailureGroup]):
+    """A list of `FailureGroup`, the largest first.
+
+    Attributes:
+        left_out: The number of failed jobs that may match but could not be read in full, as in `JobPage`.
+    """
+
+    def __init__(self, groups: Sequence[FailureGroup], left_out: Mapping[str, int]) -> None:
+        super().__init__(groups)
+        self.left_out = left_out
+
+
 @dataclass(frozen=True)
 class OperationResult:
     """What an operation has done, or in a dry run would do.
@@ -309,6 +344,7 @@ class OperationResult:
     Attributes:
         changed: The number of jobs that were retried, made due, moved, cancelled or deleted.
         skipped: The number of selected jobs that were left alone, by the reason, such as `running` or `revoked`.
+            It includes the jobs that may match but could not be read in full, as in `JobPage.left_out`.
         unchanged_ids: Those of the selector's ids that were skipped or not found.
         warnings: The number of changed jobs whose change falls short, by the reason, such as a chord that has ended.
     """

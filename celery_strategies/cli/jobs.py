@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -127,12 +127,17 @@ def list_jobs(client: Client, max_rows: int, as_json: bool, **conditions: Any) -
         click.echo("More jobs match: -n 0 prints all.")
     if page.may_be_incomplete:
         click.echo("Jobs may be missing, because a queue is being classified. Try again shortly.")
-    if page.unknown_age:
-        click.echo(f"Left out {format_count(page.unknown_age)} of unknown age.")
+    _print_left_out(page.left_out)
     if count := page.unknown_custom_states:
         click.echo(
             f"Could not read the result backend for {format_count(count)}, so progress from update_state is missing."
         )
+
+
+def _print_left_out(left_out: Mapping[str, int]) -> None:
+    """Say how many jobs a search could not read in full."""
+    for reason, count in left_out.items():
+        click.echo(f"Left out {format_count(count)} that may match: {reason}.")
 
 
 def _format_row(job: Job, now: float, with_arguments: bool) -> tuple[str | None, ...]:
@@ -224,8 +229,9 @@ def errors(client: Client, max_rows: int, as_json: bool, **conditions: Any) -> N
     with show_progress("Reading the failed jobs"):
         groups = client.group_failures(JobSelector(**conditions))
     if as_json:
-        print_json(groups)
-    elif not groups:
+        print_json({"groups": groups, "left_out": groups.left_out})
+        return
+    if not groups:
         click.echo("No failed job matches.")
     else:
         rows = [
@@ -240,6 +246,7 @@ def errors(client: Client, max_rows: int, as_json: bool, **conditions: Any) -> N
             if (failure := group.latest.failure)
         ]
         print_table(("jobs", "error", "task", "latest", ""), rows, max_rows)
+    _print_left_out(groups.left_out)
 
 
 @jobs.command(epilog=format_example("jobs retry --error TimeoutError"))
@@ -329,6 +336,8 @@ def _run(
             result = operation(selector, dry_run=True)
     if result is None or (result.changed and not dry_run):
         if result is not None:
+            for reason, count in result.skipped.items():
+                print_line(f"{format_count(count)} would be skipped: {reason}", err=True)
             for warning, count in result.warnings.items():
                 print_line(f"{format_count(count)} {warning}", err=True)
             click.confirm(

@@ -19,6 +19,7 @@ from celery_strategies.broker.constants import MAX_TENANT_NAME_BYTES
 from celery_strategies.broker.models import Reservation, is_broadcast_queue
 from celery_strategies.ipc.table import MAX_RUN_SIZE, SlotTable
 from celery_strategies.system import create_anonymous_file
+from celery_strategies.utils import encode_prefix
 
 
 class RunPart(NamedTuple):
@@ -55,7 +56,7 @@ class RunLog:
 
     def start(self, reservation: Reservation, wait: float | None) -> None:
         """Record that a slot starts its reserved job, which has waited for *wait* seconds."""
-        tenant = (reservation.tenant or "").encode()[:MAX_TENANT_NAME_BYTES]
+        tenant = encode_prefix(reservation.tenant or "", MAX_TENANT_NAME_BYTES)
         run = b"%.6f %.3f %b\n%b" % (
             monotonic(),
             -1 if wait is None else wait,

@@ -14,6 +14,7 @@ from typing_extensions import Self
 
 from celery_strategies.broker.constants import MAX_TENANT_NAME_BYTES
 from celery_strategies.broker.models.stats import BOUNDS
+from celery_strategies.utils import encode_prefix
 
 F = TypeVar("F", bound="Figures")
 K = TypeVar("K")
@@ -28,7 +29,7 @@ def shorten_name(tenant: str | None) -> str | None:
     """Return the name under which a tenant's usage is kept: its first 512 bytes."""
     if tenant is None:
         return None
-    return tenant.encode(errors="replace")[:MAX_TENANT_NAME_BYTES].decode(errors="replace")
+    return encode_prefix(tenant, MAX_TENANT_NAME_BYTES).decode()
 
 
 @dataclass

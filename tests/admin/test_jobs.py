@@ -139,7 +139,7 @@ def test_a_page_says_what_it_leaves_out(jobs, publish):
     pages = [jobs.list_jobs(offset=offset, limit=2) for offset in (0, 2)]
     assert [(len(page.jobs), page.has_more) for page in pages] == [(2, True), (1, False)]
     assert jobs.list_jobs(timeout=0).timed_out
-    assert jobs.list_jobs(JobSelector(older_than=0)).unknown_age == 3
+    assert jobs.list_jobs(JobSelector(older_than=0)).left_out == {"age unknown": 3}
     assert jobs.delete(JobSelector(older_than=0)).skipped == {"age unknown": 3}
 
 

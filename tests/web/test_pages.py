@@ -247,7 +247,7 @@ def test_jobs_are_filtered_by_the_url(client, app, send, send_for_tenants, fail_
 
 def test_jobs_of_unknown_age_are_not_left_out_silently(client, redis):
     redis.client.lpush("jobs", "{}")
-    assert "Left out 1 job of unknown age" in client.read("jobs?older_than=1s")
+    assert "Left out 1 job that may match: age unknown" in client.read("jobs?older_than=1s")
 
 
 def test_a_job_that_will_not_run_says_so(client, app, store):

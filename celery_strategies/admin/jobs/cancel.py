@@ -275,11 +275,11 @@ class Cancellation:
         skipped = {
             "no task in the headers": self._not_tasks,
             "only revoked, because this app cannot read the body": self._unreadable,
-            "age unknown": self._search.unknown_age,
         }
         return CancelResult(
             changed=len(task_ids),
-            skipped={reason: len(jobs) for reason, jobs in skipped.items() if jobs},
+            skipped={reason: len(jobs) for reason, jobs in skipped.items() if jobs}
+            | self._search.left_out,
             unchanged_ids=sorted(set(self._selector.ids or ()) - task_ids),
             warnings=dict(self._operation.warnings),
             running=len(running) - terminated,

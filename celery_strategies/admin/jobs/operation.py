@@ -153,8 +153,9 @@ class Operation:
 
     def _get_result(self) -> OperationResult:
         """Return the counts so far."""
-        skipped = {**self._skipped, "age unknown": self.search.unknown_age}
-        counts = {reason: len(jobs) for reason, jobs in skipped.items() if jobs}
+        counts = {
+            reason: len(jobs) for reason, jobs in self._skipped.items()
+        } | self.search.left_out
         return OperationResult(
             self.changed, counts, sorted(self._unchanged_ids), dict(self.warnings)
         )

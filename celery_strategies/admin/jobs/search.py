@@ -10,6 +10,7 @@ from __future__ import annotations
 import heapq
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, cached_property, partial
@@ -115,9 +116,9 @@ class Search:
         return [(part, queue) for part in self.parts for queue in self.queues]
 
     @property
-    def unknown_age(self) -> set[str]:
-        """The fingerprints of the jobs that were left out only because their age is unknown."""
-        return set[str]().union(*(part.unknown_age for part in self.parts))
+    def left_out(self) -> dict[str, int]:
+        """The number of jobs so far that may match but could not be read in full, by the reason."""
+        return dict(Counter(reason for part in self.parts for reason in part.left_out.values()))
 
     def is_classifying(self) -> bool:
         """Return whether selected jobs may be passing from a list that is read later to one that is read earlier."""
@@ -183,7 +184,8 @@ class StoreSearch:
         self.states = selector.get_states()
         self.now = queries.get_time(store)
         self.reader = MessageReader(store)
-        self.unknown_age: set[str] = set()
+        #: Why jobs could not be read in full. By fingerprint, because a job may be seen twice.
+        self.left_out: dict[str, str] = {}
         #: The queues whose new messages an operation gives records to. Their lists are not read.
         self.adopted: set[str] = set()
         self._get_worker_name = cache(partial(get_worker_name, store))
@@ -392,10 +394,11 @@ class StoreSearch:
         jobs = []
         for stored in stored_jobs:
             job = self._describe(stored)
-            if is_selected := self.selector.matches(job, self.now):
+            doubts = self.selector.find_doubts(job, self.now)
+            if doubts:
+                self.left_out[stored.fingerprint] = doubts[0]
+            elif doubts is not None:
                 jobs.append(self._add_unique_key(job))
-            elif is_selected is None:
-                self.unknown_age.add(stored.fingerprint)
         # The record of an unfinished job says whether it is revoked.
         others = [job for job in jobs if not job.stored.record or job.failure]
         expiries = queries.get_revoke_expiries(self.store, [job.id for job in others])

@@ -7,6 +7,7 @@ from bisect import bisect_left
 from typing import Literal, TypeAlias
 
 from celery_strategies.broker.constants import MAX_TASK_NAME_BYTES
+from celery_strategies.utils import encode_prefix
 
 #: The upper bounds of the buckets of a histogram, in seconds: ten for each power of ten, from 1 ms to 92 days. Each is
 #: at most a third above the one before. Redis stores their indexes, so they must not change.
@@ -18,7 +19,7 @@ OutcomeKind: TypeAlias = Literal["succeeded", "expected", "failed", "retried", "
 
 def encode_stats_entry(counter: str, task: str, runtime: float | None = None) -> bytes:
     """Return the entry that adds 1 to a counter of a task, and the seconds of an attempt to its run times."""
-    name = task.encode(errors="replace")[:MAX_TASK_NAME_BYTES]
+    name = encode_prefix(task, MAX_TASK_NAME_BYTES)
     if runtime is None:
         return b"0 %b::%b" % (counter.encode(), name)
     microseconds = int(runtime * 1e6) if runtime > 0 else 0

@@ -78,7 +78,7 @@ end
 -- Return the task name in an envelope's headers, or an empty string.
 function messages.read_task(envelope)
   local task = envelope.headers.task
-  return type(task) == 'string' and task:sub(1, constants.MAX_TASK_NAME_BYTES) or ''
+  return type(task) == 'string' and require('text').cut(task, constants.MAX_TASK_NAME_BYTES) or ''
 end
 
 -- Return the Unix time in milliseconds of a header, or nil if it does not match ISO_PATTERN.

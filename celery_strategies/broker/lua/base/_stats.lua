@@ -8,7 +8,7 @@ local stats = { TTL_MS = 7 * clock.DAY_MS }
 -- Count a failure for the tenant of a subqueue. The names in the hash are bounded.
 local function count_for_tenant(queue, subqueue)
   local key = keys.usage_failures(queue)
-  local field = ids.parse_subqueue(subqueue):sub(1, constants.MAX_TENANT_NAME_BYTES)
+  local field = require('text').cut(ids.parse_subqueue(subqueue), constants.MAX_TENANT_NAME_BYTES)
   if call('HLEN', key) >= constants.MAX_USAGE_NAMES and call('HEXISTS', key, field) == 0 then
     field = constants.OTHER_TENANTS_FIELD
   end
@@ -40,7 +40,7 @@ end
 
 -- Add 1 to a counter of a task. `Stats` in stats/models.py lists the counters.
 function stats.count(queue, counter, task)
-  stats.record(queue, '0 ' .. counter .. '::' .. task:sub(1, constants.MAX_TASK_NAME_BYTES))
+  stats.record(queue, '0 ' .. counter .. '::' .. require('text').cut(task, constants.MAX_TASK_NAME_BYTES))
 end
 
 -- Delete a queue's counts.

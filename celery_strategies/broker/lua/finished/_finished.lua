@@ -93,7 +93,8 @@ function finished.strip(job, envelope, names)
   for _, name in ipairs(names) do
     local value = envelope.headers[name]
     if type(value) == 'string' then
-      headers[name] = value:sub(1, MAX_HEADER_BYTES)
+      -- Like Celery's own, these dots tell a search that something is missing.
+      headers[name] = #value > MAX_HEADER_BYTES and require('text').cut(value, MAX_HEADER_BYTES - 3) .. '...' or value
     elseif type(value) == 'number' and math.abs(value) < math.huge then
       headers[name] = value
     end
