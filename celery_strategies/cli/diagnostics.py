@@ -12,7 +12,12 @@ from click.core import ParameterSource
 
 from celery_strategies.admin import Client, simulate_strategy
 from celery_strategies.admin.checks.doctor import Checker
-from celery_strategies.admin.formatting import format_count, format_duration, format_fraction
+from celery_strategies.admin.formatting import (
+    UNKNOWN,
+    format_count,
+    format_duration,
+    format_fraction,
+)
 from celery_strategies.admin.recording import record_jobs
 from celery_strategies.cli.options import (
     CLIContext,
@@ -139,7 +144,9 @@ def simulate(
 def _print_replay(path: str, slots: int, settings: Settings, prefetch: int, max_rows: int) -> None:
     """Print the waits of a log's tenants, with and without fair share."""
     with show_progress("Replaying"):
-        rows = compare_disciplines(read_log(path), slots, settings, prefetch)
+        jobs = read_log(path)
+        rows = compare_disciplines(jobs, slots, settings, prefetch)
+    fits = all(row.fits for row in rows if not row.is_tenant)
     kind = settings.fair_share_by
     columns = {"recorded": "recorded", "fifo": "stock Celery", kind: f"fair share by {kind}"}
     columns = {name: title for name, title in columns.items() if name in rows[0].waits}
@@ -151,17 +158,34 @@ def _print_replay(path: str, slots: int, settings: Settings, prefetch: int, max_
                 row.name,
                 row.jobs,
                 format_fraction(row.share),
-                *(" / ".join(map(format_duration, row.waits[name])) for name in columns),
-                row.get_effect(kind),
+                *(
+                    " / ".join(map(format_duration, row.waits.get(name, ()))) or UNKNOWN
+                    for name in columns
+                ),
+                row.get_effect(kind) if fits else "",
             )
             for row in rows
         ],
         max_rows,
     )
+    if not fits:
+        click.echo("No verdict: the simulation of stock Celery does not fit the recorded waits.")
+        click.echo(
+            "Check that --slots is the number that the recorded workers had. The simulation also leaves out "
+            "priorities, limits, an earlier backlog, and time between jobs, as with worker_max_tasks_per_child."
+        )
+        return
+    if not any(job.tenant for job in jobs):
+        click.echo("No verdict on fair share: no job in the file has a tenant.")
+        return
     for effect, verb in (("gains", "gain"), ("pays", "pay")):
         names = [row.name for row in rows if row.is_tenant and row.get_effect(kind) == effect]
         examples = f", such as {', '.join(names[:3])}" if names else ""
         print_line(f"{format_count(len(names), 'tenant')} would {verb}{examples}.")
+    if count := sum(row.is_tenant and row.get_effect(kind) == "unknown" for row in rows):
+        click.echo(
+            f"No verdict for {format_count(count, 'tenant')}, whose recorded waits differ from the simulation."
+        )
 
 
 def _print_fetches(backlog: tuple[str, ...], settings: Settings) -> None:
@@ -173,6 +197,8 @@ def _print_fetches(backlog: tuple[str, ...], settings: Settings) -> None:
             raise ImproperlyConfigured(
                 f"{argument}: must be QUEUE=JOBS, as in alerts=2. To replay a file, add --slots"
             )
+        if queue in lengths:
+            raise click.UsageError(f"the queue {queue} is given twice")
         lengths[queue] = int(count)
     order = settings.sort_by_rank(lengths)
     fetches = simulate_strategy(settings.strategy, {queue: lengths[queue] for queue in order})

@@ -20,6 +20,7 @@ from celery_strategies.utils import format_count, format_tenant
 
 #: The queueing discipline: FIFO queues in turn, as on stock Celery, or a value of ``strategies_fair_share_by``.
 Discipline: TypeAlias = Literal["fifo", "jobs", "time"]
+Effect: TypeAlias = Literal["gains", "pays", "unknown", ""]
 COLUMNS = ("submit_s", "tenant", "run_s")
 DEFAULTS = Settings()
 
@@ -171,13 +172,32 @@ class ReplayRow(NamedTuple):
     #: For each discipline, and under ``recorded`` those in the log, if it has any.
     waits: dict[str, Waits]
     is_tenant: bool
+    #: The simulated waits of the jobs that have a recorded one, by discipline.
+    comparable: dict[str, Waits]
 
-    def get_effect(self, discipline: Discipline) -> Literal["gains", "pays", ""]:
-        """Compare the median and the p95 together with stock Celery's. Less than a tenth, or 0.1 s, is no change."""
-        before, after = sum(self.waits["fifo"]), sum(self.waits[discipline])
-        if math.isclose(before, after, rel_tol=0.1, abs_tol=0.1):
-            return ""
-        return "gains" if after < before else "pays"
+    @property
+    def fits(self) -> bool:
+        """Whether the waits on stock Celery are within a factor of two, or a second, of any recorded ones."""
+        if "recorded" not in self.waits:
+            return True
+        return math.isclose(
+            sum(self.waits["recorded"]), sum(self.comparable["fifo"]), rel_tol=0.5, abs_tol=1
+        )
+
+    def get_effect(self, discipline: Discipline) -> Effect:
+        """Compare a discipline with stock Celery. The effect is unknown if the recorded waits contradict it."""
+        effect = _compare(self.waits["fifo"], self.waits[discipline])
+        recorded = self.waits.get("recorded")
+        if effect and recorded and _compare(recorded, self.comparable[discipline]) != effect:
+            return "unknown"
+        return effect if self.fits else "unknown"
+
+
+def _compare(before: Waits, after: Waits) -> Effect:
+    """Compare the medians and the p95 together. Less than a tenth, or 0.1 s, is no change."""
+    if math.isclose(sum(before), sum(after), rel_tol=0.1, abs_tol=0.1):
+        return ""
+    return "gains" if sum(after) < sum(before) else "pays"
 
 
 def compare_disciplines(
@@ -193,8 +213,6 @@ def compare_disciplines(
     waits: dict[str, list[float]] = {
         kind: replay_log(jobs, slots, kind, settings, prefetch) for kind in kinds
     }
-    if len(recorded := [job.wait for job in jobs if job.wait is not None]) == len(jobs):
-        waits["recorded"] = recorded
     totals, light = sum_run_times(jobs), find_light_tenants(jobs)
     numbers: dict[str, list[int]] = {tenant: [] for tenant in totals}
     for number, job in enumerate(jobs):
@@ -205,7 +223,14 @@ def compare_disciplines(
         own = [number for tenant in tenants for number in numbers[tenant]]
         share = sum(jobs[number].run_time for number in own) / all_run_time
         summaries = {kind: Waits.summarize(waits[kind][each] for each in own) for kind in waits}
-        return ReplayRow(name, len(own), share, summaries, name not in groups)
+        recorded = {number: wait for number in own if (wait := jobs[number].wait) is not None}
+        comparable = {}
+        if recorded:
+            summaries["recorded"] = Waits.summarize(recorded.values())
+            comparable = {
+                kind: Waits.summarize(waits[kind][number] for number in recorded) for kind in waits
+            }
+        return ReplayRow(name, len(own), share, summaries, name not in groups, comparable)
 
     groups = {"(all tenants)": set(totals)}
     if light and (heavy := totals.keys() - light):

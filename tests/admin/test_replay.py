@@ -156,3 +156,30 @@ def test_the_strategy_chooses_among_the_queues_of_a_log(command, tmp_path, optio
     assert re.findall(r"/ (\S+ \w+)", row) == ["5 min", wait], (
         "a stock worker has prefetched the hog's jobs"
     )
+
+
+@pytest.mark.parametrize(
+    ("factor", "waits", "verdict"),
+    [
+        (1, (100, 101, 102), "3 tenants would gain"),
+        (1, (100, 101, ""), "3 tenants would gain"),
+        (1, (100, 101, 0), "No verdict for 1 tenant"),
+        (1, (0, 0, 0), "does not fit"),
+        (9, (900, 900, 900), "does not fit"),
+        (9, (900, 900, ""), "does not fit"),
+    ],
+)
+def test_no_verdict_contradicts_the_recorded_waits(command, tmp_path, factor, waits, verdict):
+    rows = [f"0,whale,1,{factor * number}" for number in range(100)]
+    rows += [f"0,light{number},1,{wait}" for number, wait in enumerate(waits)]
+    path = tmp_path / "jobs.csv"
+    path.write_text("\n".join(["submit_s,tenant,run_s,wait_s", *rows]))
+    output = command(f"simulate {path} --slots 1")
+    assert verdict in output
+    assert ("gain" in output) == (verdict != "does not fit")
+
+
+def test_a_log_without_tenants_gives_no_verdict(command, tmp_path):
+    path = tmp_path / "jobs.csv"
+    path.write_text("submit_s,tenant,run_s\n0,,1")
+    assert "no job in the file has a tenant" in command(f"simulate {path} --slots 1")
