@@ -146,6 +146,8 @@ def _format_row(job: Job, now: float, with_arguments: bool) -> tuple[str | None,
     note = None
     if job.failure:
         note = truncate_line(f"{job.failure.error}: {job.failure.reason}")
+        note += "; a later job with this id has succeeded" if job.is_superseded else ""
+        note += "; revoked" if job.is_revoked else ""
     elif job.state in (JobState.RUNNING, JobState.SUCCEEDED):
         note = f"on {job.worker or 'a stock worker'}"
         note += "; revoked: stops at its next checkpoint" if job.is_revoked else ""
@@ -172,12 +174,15 @@ def _describe_progress(job: Job) -> str | None:
 @click.command(epilog=format_example("explain TASK_ID --json"))
 @click.argument("task_id")
 @queue_option
+@click.option("--tenant", help="Whose job to show, if several tenants use the id.")
 @json_option
 @pass_client
-def explain(client: Client, task_id: str, as_json: bool, queue: str | None = None) -> None:
+def explain(
+    client: Client, task_id: str, as_json: bool, queue: str | None = None, tenant: str | None = None
+) -> None:
     """Show the job TASK_ID: why it is not running, its traceback, or how it has ended."""
     with show_progress("Searching the queues"):
-        explanation = client.explain(task_id, queue=queue)
+        explanation = client.explain(task_id, queue=queue, tenant=tenant)
     if as_json:
         print_json(explanation)
     elif explanation.job:

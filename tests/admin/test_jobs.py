@@ -212,7 +212,7 @@ def test_a_job_that_a_worker_would_discard_is_not_retried(jobs, store, publish, 
     publish("expired", expires=-1)
     fail_next()
     fail_next()
-    store.revoke(["revoked"], 60, 10)
+    store.revoke(["revoked"])
     assert jobs.retry(JobSelector()).skipped == {"revoked": 1, "expired": 1}
     assert find(states=["failed"]) == "expired revoked"
 
@@ -323,7 +323,7 @@ def test_a_sequence_goes_on_once_an_edit_that_was_killed_has_been_repeated(
     publish("first second", tenant="acme")
     web1 = fake_worker()
     store.schedule(web1.fetch().tag, time.time() + 600, Placement.KEEP_POSITION)
-    assert list(apply_edits(store, [Edit(jobs.get_job("first").stored, holds=True)])) == [[True]]
+    assert apply_edits(store, [Edit(jobs.get_job("first").stored, holds=True)]) == [True]
     assert drain(web1) == ""
     jobs.delete(JobSelector(arguments="first"))
     assert drain(web1) == "second"

@@ -29,7 +29,7 @@ from celery_strategies.broker.models import (
     WorkerInfo,
 )
 from celery_strategies.broker.operations.browse import MessageReader, StoredJob
-from celery_strategies.broker.operations.editing import Edit, apply_edits
+from celery_strategies.broker.operations.editing import Edit, apply_edits, split_edits
 from celery_strategies.broker.store import Store
 from celery_strategies.partitions import open_partitions
 from celery_strategies.strategies import Strategy
@@ -240,7 +240,7 @@ class Fleet:
 
     def apply(self, edits: Iterable[Edit]) -> int:
         """Apply edits, and return the number of jobs changed."""
-        return sum(map(sum, apply_edits(self.store, edits)))
+        return sum(sum(apply_edits(self.store, batch)) for batch in split_edits(edits))
 
     def count_records(self) -> int:
         return int(self.client.hlen(KEYS.records))

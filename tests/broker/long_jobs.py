@@ -14,11 +14,11 @@ from celery_strategies.resumable.store import save_checkpoint, yield_job
 from tests.broker.model import Job, State, scale_rule
 from tests.broker.preemption_model import PreemptionModel
 from tests.broker.simulated_store import SimulatedStore
-from tests.broker.simulation import Delivery, Simulation, Worker, get_name
+from tests.broker.simulation import Delivery, Simulation, Worker
 from tests.support.records import parse_subqueue_key
 
-#: In seconds. A revoke outlasts every simulation.
-TIME_SLICE, REVOKE_TTL = 0.3, 10**7
+#: In seconds.
+TIME_SLICE = 0.3
 PAUSE_POLL_MS = 1000
 
 
@@ -131,9 +131,11 @@ class LongJobSimulation(Simulation):
         assert bool(stored) == is_held, f"a late checkpoint has brought back {job}"
         if stored:
             self._check_checkpoint(job, stored)
+        revoked_at_us = 1000 * self.model.revoked.get(job.id, 0)
+        is_revoked_since_fetch = revoked_at_us > reservation.tag.fetched_at_us
         if delivery.was_taken_over:
             assert verdict is Verdict.REQUEUED, f"{job} was requeued, but got {verdict}"
-        elif (is_held and job.is_revoked) or job.id in self.model.revoked:
+        elif job.is_cancelled if is_held else is_revoked_since_fetch:
             assert verdict is Verdict.CANCEL, f"{job} is revoked, but got {verdict}"
         elif is_held and job.has_state and is_restricted:
             assert (verdict, queue) == (Verdict.YIELD, None), f"{job} keeps its slot"
@@ -149,27 +151,25 @@ class LongJobSimulation(Simulation):
         for save in self.random.sample(recent, len(recent) // 2):
             save()
 
-    def cancel(self) -> None:
-        """Revoke an id, preferably that of a job with a checkpoint. If records bear the revoke, Redis may forget it."""
+    def revoke(self) -> None:
+        """Revoke an id, preferably that of a job with a checkpoint. Later jobs with that id must run."""
         jobs = list(self.model.jobs.values())
         if not (jobs := [job for job in jobs if job.saved_state] or jobs):
             return
-        task_id, keys = self.random.choice(jobs).id, self.store.keys
+        task_id = self.random.choice(jobs).id
         jobs = [job for job in self.model.jobs.values() if job.id == task_id]
         self.store.loses_next_reply = self.chance(0.2)
-        self.store.revoke([task_id], REVOKE_TTL, 1000)
-        recorded = {get_name(each.message) for each in self.store.find_records([task_id])}
-        if (
-            task_id not in self.model.revoked
-            and recorded >= {job.name for job in jobs}
-            and self.chance(0.6)
-        ):
-            self.store.connection.execute("ZREM", keys.revoked, task_id)
-        else:
-            self.model.revoked.add(task_id)
-        self.log("revoke", jobs, "remembered:", task_id in self.model.revoked)
+        self.store.revoke([task_id], self.queues)
+        self.model.revoked[task_id] = self.model.now
+        self.log("revoke", jobs)
         for job in jobs:
-            job.is_revoked = job.state is not State.FAILED
+            self.note_cancel(job)
+
+    def note_cancel(self, job: Job) -> None:
+        job.is_cancelled = True
+        self.model.free_key(job)
+        if job.state in (State.QUEUED, State.SCHEDULED, State.OUTBOX):
+            self.end_as_cancelled(job)
 
     # Yields
 
@@ -198,6 +198,7 @@ class LongJobSimulation(Simulation):
         sequence = LimitId("retry", job.queue, f"{job.priority}:{job.tenant or ''}")
         job.throttled_by = sequence if is_ordered else None
         self.model.requeue_front(job)
+        self.end_cancelled_jobs()
 
     def _end_grace_period(self, worker: Worker, detached: list[Delivery]) -> None:
         """Let the started jobs of a missing worker save checkpoints. They are never told to yield."""

@@ -34,6 +34,8 @@ class State(Enum):
     RESERVED = auto()
     ACKED_EARLY = auto()
     FAILED = auto()
+    #: Until Celery has been told.
+    CANCELLED = auto()
     #: The caller that was to return the job to Kombu's list has died.
     OUTBOX = auto()
 
@@ -70,9 +72,8 @@ class Job:
     retried_in: str | None = None
     #: Whether the job has expired or is revoked.
     is_discarded: bool = False
-    #: Whether a revoke applies to the job, and whether one has made its message expire in Kombu's list.
-    is_revoked: bool = False
-    is_expired: bool = False
+    #: Whether the job must not start again.
+    is_cancelled: bool = False
     #: The claim of a unique or debounced job.
     claim: UniqueClaim | None = None
     #: The header with the tenant's limit, and the time of publication.
@@ -192,8 +193,8 @@ class Model:
         self.plans: dict[str, LimitRule] = {}
         self._numbers = itertools.count(1)
         self._holders: dict[str, Job] = {}
-        #: The revoked ids that Redis remembers apart from any record.
-        self.revoked: set[str] = set()
+        #: When each id was last revoked.
+        self.revoked: dict[str, int] = {}
         #: The names of the succeeded jobs that each queue keeps, oldest first.
         self.succeeded = defaultdict[str, list[str]](list)
         #: The jobs that stay on a wait list during another waiter's head start. The simulation reads these from Redis.

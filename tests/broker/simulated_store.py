@@ -17,14 +17,13 @@ from celery_strategies.testing.clock import extend_short_expiries
 # One script, because a round trip for each key after each step would take most of the test's time.
 SNAPSHOT_SCRIPT = r"""
 local messages, running, rules, markers, holders, loads, headers = {}, {}, {}, {}, {}, {}, {}
-local root, problems, expired = ARGV[2], {}, {}
+local root, problems = ARGV[2], {}
 local function expect(condition, ...)
   if not condition then table.insert(problems, table.concat({...}, ' ')) end
 end
 local function add(key, message)
   local name = message:match('"argsrepr": ?"(.-)"')
   table.insert(messages, {name, key})
-  expired[#expired + 1] = message:find('"expires"', 1, true) and name or nil
 end
 local function read_set(key) return redis.call('ZRANGE', key, 0, -1) end
 -- `expected` has the members that the records call for in the other sorted sets.
@@ -35,6 +34,9 @@ for _, ref in ipairs(redis.call('HKEYS', root .. 'records')) do
   records[ref], references[ref] = job, 0
   expect(redis.call('HEXISTS', root .. 'messages', ref) == 1, ref, 'has no message')
   expected[root .. 'repeats ' .. ref] = ref:find('%z')
+  if job.failure and not job.superseded then
+    expected[root .. 'failed_ids ' .. (job.subqueue or ''):match('^[^' .. ARGV[3] .. ']*') .. '\0' .. ref] = true
+  end
   if job.member then
     local tenant = job.unsorted and ARGV[3] or (job.subqueue or ''):match('^[^' .. ARGV[3] .. ']*')
     expected[queue .. 'by_tenant ' .. tenant .. '\0' .. job.state .. '\0' .. job.member] = true
@@ -91,10 +93,13 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
         expect(held and cjson.decode(held).tag == field, field, 'has no reservation')
       end
     end
-  elseif name == 'repeats' or part == 'by_tenant' or part == 'evictable' or part == 'protected' then
+  elseif name == 'repeats' or name == 'failed_ids' or part == 'by_tenant'
+    or part == 'evictable' or part == 'protected' then
     for _, member in ipairs(read_set(key)) do indexed[key .. ' ' .. member] = true end
   elseif part == 'unreported' then
-    for _, ref in ipairs(read_set(key)) do expect((records[ref] or {}).failure, ref, 'in', key, 'has not failed') end
+    for _, ref in ipairs(read_set(key)) do
+      if not (records[ref] or {}).failure then refer(key, ref, 'cancelled') end
+    end
   elseif part == 'state' then
     for _, kind in ipairs({'succeeded', 'evictable', 'protected'}) do
       expect(tonumber(redis.call('HGET', key, kind .. '_bytes')) == sizes[key .. ' ' .. kind], 'wrong size of', kind)
@@ -133,7 +138,7 @@ end
 for ref, count in pairs(references) do expect(count == 1, ref, 'has', count, 'references') end
 for member in pairs(expected) do expect(indexed[member], member, 'is missing') end
 for member in pairs(indexed) do expect(expected[member], member, 'is left over') end
-return cjson.encode({problems, messages, running, rules, markers, holders, loads, headers, expired})
+return cjson.encode({problems, messages, running, rules, markers, holders, loads, headers})
 """
 
 
@@ -154,8 +159,6 @@ class Snapshot(NamedTuple):
     loads: list[tuple[str, int, str, int | str]]
     #: JSON by tenant.
     plans: dict[str, str]
-    #: The jobs whose message has expired, because they were revoked when they returned to Kombu's list.
-    expired: list[str]
 
 
 @cache

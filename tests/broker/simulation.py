@@ -156,7 +156,7 @@ class Simulation:
 
     def publish(self, job: Job) -> None:
         job.saved_state, job.has_yielded = "", False
-        job.is_revoked, job.is_expired = job.id in self.model.revoked, False
+        job.is_cancelled = False
         message = json.loads(build_message(job.id, job.tenant_header, job.weight))
         message["headers"]["argsrepr"] = job.name
         message["headers"].update({"retries": int(job.is_retry), SEQUENCE_HEADER: job.retried_in})
@@ -185,7 +185,7 @@ class Simulation:
         model, number = self.model, next(self.numbers)
         holder = model.get_holders().get(claim.key)
         is_debounced = claim.mode == "debounce" and not job.is_retry
-        is_duplicate = holder and not job.is_retry and not holder.is_revoked
+        is_duplicate = holder and not job.is_retry
         message["headers"].update(
             call=number, argsrepr=(holder if holder and is_duplicate else job).name
         )
@@ -321,20 +321,24 @@ class Simulation:
         )
 
     def _check_message(self, job: Job, reservation: Reservation) -> None:
-        """Check that a fetched job has its id, and that it is revoked exactly if it should be."""
+        """Check that a fetched job has its id, and that it is cancelled exactly if it should be."""
         headers = json.loads(reservation.message or b"")["headers"]
         assert headers["id"] == job.id, f"{job} has the id {headers['id']}"
-        if "expires" in headers:
-            self._expire(job)
-        assert reservation.is_revoked == job.is_revoked, f"{job} has {job.is_revoked=}"
+        assert reservation.is_cancelled == job.is_cancelled, f"{job} has {job.is_cancelled=}"
 
-    def _expire(self, job: Job) -> None:
-        """Note that a job's message has replaced its revoked record."""
-        if not job.is_expired:
-            assert job.is_revoked, f"{job} has expired without a revoke"
-            job.is_expired, job.is_revoked = True, job.id in self.model.revoked
-            job.saved_state, job.has_yielded = "", False
-            self.model.free_key(job)
+    def end_as_cancelled(self, job: Job) -> None:
+        job.state = State.CANCELLED
+        job.is_cancelled = True
+        job.stops_sequence = False
+        job.acquired = set()
+        self.model.free_key(job)
+        self.unreported[job.name] = 0
+
+    def end_cancelled_jobs(self) -> None:
+        """Note that the cancelled jobs which slots have put back have ended instead."""
+        for job in self.model.select(State.QUEUED) + self.model.select(State.SCHEDULED):
+            if job.is_cancelled:
+                self.end_as_cancelled(job)
 
     def _succeed(self, job: Job) -> None:
         if self.keep_succeeded:
@@ -439,7 +443,7 @@ class Simulation:
         job = delivery.job
         if not self._admit_suspect(worker, delivery):
             self.schedule(worker, slot, now + SUSPECT_DELAY_MS, keep_position=True)
-        elif job.is_discarded or job.is_expired:
+        elif job.is_discarded or job.is_cancelled:
             self.ack(worker, slot)
         elif job.eta > now:
             is_own_retry = job.is_retry and job.retried_in == delivery.reservation.sequence_id
@@ -452,6 +456,7 @@ class Simulation:
                 for _ in range(self.random.randint(1, 2)):
                     assert self.send(partial(self.store.ack_early, delivery.reservation.tag))
                 job.state = State.ACKED_EARLY
+        self.end_cancelled_jobs()
         return delivery.started_at is not None
 
     def _start_unique(self, worker: Worker, slot: int) -> bool:
@@ -635,6 +640,13 @@ class Simulation:
         """Publish the retry of a running job, and ack the job."""
         delivery, eta = worker.deliveries[slot], self.model.now + delay_ms
         job = delivery.job
+        assert (
+            self.store.check_cancelled(delivery.reservation.tag, will_publish=True)
+            == job.is_cancelled
+        )
+        if job.is_cancelled:
+            self.ack(worker, slot)
+            return
         retry = replace(job, name=f"{job.name}r", eta=eta, is_retry=True, crashes=0, acquired=set())
         retry.charged, retry.paid = {}, {}
         retry.retried_in = delivery.reservation.sequence_id
@@ -650,8 +662,11 @@ class Simulation:
         self._fail(self._settle(worker, slot, call))
 
     def _fail(self, job: Job) -> None:
+        if job.is_cancelled:
+            self.end_as_cancelled(job)
+            return
         job.state, self.unreported[job.name] = State.FAILED, 0
-        job.permits, job.is_revoked = set(), False
+        job.permits = set()
         self.model.free_key(job)
         self.model.stop_sequence(job)
         self.usage.add_failure(job.queue, job.tenant)
@@ -669,6 +684,7 @@ class Simulation:
             self.model.reject(job, set() if job.name in listed else listed)
         else:
             self.model.requeue_front(job)
+        self.end_cancelled_jobs()
 
     def _before_return(self) -> bool:
         """Note that the outbox is about to be emptied, unless the caller dies."""
@@ -705,6 +721,7 @@ class Simulation:
         )
 
     def send_heartbeats(self) -> None:
+        self.end_cancelled_jobs()
         options = self.model.options
         self._unweighted |= {queue for queue in options if not options[queue].weight_header}
         self.model.slots = sum(worker.slots for worker in self.workers if not worker.is_standby)
@@ -825,6 +842,7 @@ class Simulation:
             else:
                 self.model.requeue_front(job)
                 delivery.was_taken_over = lease_expires
+        self.end_cancelled_jobs()
         states = Counter(delivery.job.state for delivery in deliveries)
         assert recovered == (states[State.QUEUED], states[State.FAILED]), "wrong recovery of jobs"
         for lock in self.model.locks.values():
@@ -854,7 +872,8 @@ class Simulation:
             del self.model.jobs[delivery.job.name]
         self.advance_clock(1)
         recovered = self.store.unregister(worker.id, only_if_stale=True)
-        assert recovered == (0, len(detached) - len(late)), "wrong report of lost jobs"
+        lost = [each for each in detached if each not in late and not each.job.is_cancelled]
+        assert recovered == (0, len(lost)), "wrong report of lost jobs"
         for delivery in detached:
             if delivery not in late:
                 self._fail(delivery.job)
@@ -863,6 +882,7 @@ class Simulation:
 
     def check(self) -> None:
         """Check that each message is in exactly one place, the right one, and that counts and wakeups are right."""
+        self.end_cancelled_jobs()
         snapshot, jobs = self.store.take_snapshot(), self.model.jobs
         snapshot = self._check_succeeded(snapshot)
         found, expected = Counter(name for name, _ in snapshot.messages), Counter(jobs.keys())
@@ -901,12 +921,10 @@ class Simulation:
         return snapshot._replace(messages=messages)
 
     def follow_kombu_lists(self, snapshot: Snapshot) -> None:
-        """Note what a return to Kombu's list does to a job that is revoked or debounced, or has paid a cost."""
+        """Note what a return to Kombu's list does to a job that is debounced, or has paid a cost."""
         for name, key in snapshot.messages:
             if not key.startswith(self.store.keys.root) and key not in ("reserved", "acked"):
                 self.model.jobs[name].paid = {}
-        for name in snapshot.expired:
-            self._expire(self.model.jobs[name])
         for job in self.model.get_holders().values():
             is_debounced = job.claim and job.claim.mode == "debounce"
             if is_debounced and job.name in self._get_listed(job.queue, snapshot):
@@ -963,6 +981,7 @@ class Simulation:
                 State.RESERVED: "reserved",
                 State.ACKED_EARLY: "acked",
                 State.FAILED: keys.failed(job.queue),
+                State.CANCELLED: keys.unreported(job.queue),
                 State.OUTBOX: keys.outbox,
             }
             assert key == expected[job.state], f"{job} is in {key!r}, but {job.state}"

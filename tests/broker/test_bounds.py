@@ -40,5 +40,5 @@ def test_the_timers_of_one_queue_do_not_concern_the_workers_of_another(fleet: Fl
 
 
 def test_the_number_of_stored_revokes_is_capped(fleet: Fleet):
-    fleet.store.revoke([f"{n:03}" for n in range(300)], ttl=60, max_ids=250)
+    fleet.store.revoke([f"{n:03}" for n in range(300)])
     assert len(fleet.store.get_revoked()) == 250

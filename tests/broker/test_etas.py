@@ -62,7 +62,7 @@ def test_a_burst_takes_one_fetch_for_a_hundred_jobs_and_keeps_its_order(fleet: F
     ids=str,
 )
 def test_an_unusual_job_is_left_to_a_slot(fleet: Fleet, headers):
-    fleet.store.revoke(["revoked"], 60, 100)
+    fleet.store.revoke(["revoked"])
     publish(fleet, "first")
     publish(fleet, "second", expires=LATER)
     publish(fleet, "unusual", **headers)

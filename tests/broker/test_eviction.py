@@ -56,7 +56,7 @@ def test_pauses_overrides_and_revokes_stay(fleet: Fleet, evict):
     store.pause(Target(task="mail").pause_id, until_ms)
     store.override_limit(LimitId.for_tenant("jobs", "c"), LimitRule(0))
     store.override_limit(LimitId.for_tenant(None, "f"), LimitRule(0))
-    store.revoke(["revoked"], 60, 100)
+    store.revoke(["revoked"])
     evict()
     fleet.publish("a*1 b*1 c*1 f*1")
     fleet.publish("d*1", "other")
@@ -78,7 +78,7 @@ def test_the_latest_call_of_a_debounced_job_stays(fleet: Fleet, evict):
 
 def test_workers_clean_up_what_cannot_expire(fleet: Fleet, clock):
     fleet.store.pause(Target(queue="jobs", tenant="a").pause_id, 1000 * (time.time() + 60))
-    fleet.store.revoke(["revoked"], 60, 100)
+    fleet.store.revoke(["revoked"])
     fleet.debounce("first")
     fleet.debounce("latest")
     fleet.client.delete(KEYS.scheduled("jobs"))

@@ -189,7 +189,7 @@ def test_an_operator_can_raise_that_budget_until_redis_is_nearly_full(small_flee
 
 def test_revokes_and_the_audit_log_follow_maxmemory(small_fleet: Fleet):
     store = small_fleet.store
-    store.revoke([f"{number:036}" for number in range(6000)], 3600, 50_000)
+    store.revoke([f"{number:036}" for number in range(6000)])
     for number in range(400):
         audit.add_entry(store, audit.Actor(None, "python"), "revoke", {"task_id": number})
     assert small_fleet.client.zcard(store.keys.revoked) == 5333

@@ -23,6 +23,8 @@ from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.constants import CRASHES_PROPERTY
 from celery_strategies.broker.functions import Functions
 from celery_strategies.broker.models import (
+    CancelEffect,
+    CancelledJob,
     LimitId,
     QueueOptions,
     RecordState,
@@ -33,7 +35,14 @@ from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import editing, queries
 from celery_strategies.broker.operations import store as operator_store
 from celery_strategies.broker.operations.browse import MessageReader, StoredJob
-from celery_strategies.broker.operations.editing import Edit, adopt, apply_edits, unadopt
+from celery_strategies.broker.operations.editing import (
+    Edit,
+    adopt,
+    apply_edits,
+    cancel_jobs,
+    split_edits,
+    unadopt,
+)
 from celery_strategies.broker.scripts import load_library, load_script
 from celery_strategies.broker.store import base
 from celery_strategies.broker.store import queues as queue_operations
@@ -79,7 +88,7 @@ CLAIMS = [
 
 #: The keys without an expiry, and the fields of a queue's state, that may outlast all jobs and workers.
 PERMANENT_KEYS = (
-    r"layout|epoch|revoked|queues|overrides|records|messages|repeats|kept_bytes:\w+"
+    r"layout|epoch|revoked|queues|overrides|records|messages|repeats|failed_ids|kept_bytes:\w+"
     r"|\{\w+\}:(state|marker|failed|succeeded|by_tenant|evictable|protected)"
 )
 PERMANENT_FIELDS = (
@@ -184,6 +193,7 @@ class RandomRun(LongJobSimulation):
             self.reach_checkpoints: 4,
             self.deliver_late_checkpoints: 1,
             self.cancel: 2,
+            self.revoke: 2,
             self.die_while_requeuing: 3,
             self.adopt_or_unadopt: 3,
             self.remove_waiting: 1,
@@ -258,7 +268,7 @@ class RandomRun(LongJobSimulation):
         elif not delivery.started_at and self.chance(0.08):
             self.requeue(worker, slot, RequeueReason.NOT_STARTED)
         elif not delivery.started_at:
-            delivery.job.is_discarded = self.chance(0.08) or delivery.job.is_revoked
+            delivery.job.is_discarded = self.chance(0.08)
             self.start(worker, slot)
         elif delivery.job.limits and self.chance(0.2):
             self.back_off(worker, slot, choice(DELAYS_MS))
@@ -405,17 +415,28 @@ class RandomRun(LongJobSimulation):
         self.reconcile()
 
     def report_failure(self) -> None:
-        """Claim a failed job. Sometimes the slot dies before it has confirmed the report."""
+        """Claim a failed or cancelled job. Sometimes the slot dies before it has confirmed the report."""
         claimable = [name for name, end in self.unreported.items() if end <= self.model.now]
         failure = self.store.claim_report(self.model.options, 1000)
         assert bool(failure) == bool(claimable), f"claimed {failure} of {claimable}"
         if failure:
             name = get_name(failure.message)
             assert name in claimable
+            if isinstance(failure, CancelledJob):
+                self.confirm_cancellation(failure)
+                return
             self.unreported[name] = self.model.now + 1000 * 2 ** (failure.attempt - 1)
             if failure.attempt > 2 or self.chance(0.7):
                 self.store.confirm_report(failure)
                 del self.unreported[name]
+
+    def confirm_cancellation(self, cancelled: CancelledJob) -> None:
+        """Confirm a report, and keep the call to be repeated when another job may have the same reference."""
+        name = get_name(cancelled.message)
+        assert self.model.jobs.pop(name).state is State.CANCELLED
+        self.sent_calls.append(partial(self.store.confirm_report, cancelled))
+        self.store.confirm_report(cancelled)
+        del self.unreported[name]
 
     def report_usage(self) -> None:
         """Send a report, which may be repeated, also much later. Another is often halfway until the next time."""
@@ -438,7 +459,9 @@ class RandomRun(LongJobSimulation):
             envelope["properties"].pop(CRASHES_PROPERTY, None)
             edit = Edit(stored, json.dumps(envelope).encode(), queue, job.priority)
             assert self.apply([edit, edit]) == [True, False]
-            job.is_revoked = job.id in self.model.revoked
+            if job.is_cancelled:
+                self.end_as_cancelled(job)
+                continue
             # The scripts may put a Celery retry at the front of its sequence.
             job.crashes, job.is_migrated = 0, job.is_retry
             self.unreported.pop(job.name, None)
@@ -451,7 +474,10 @@ class RandomRun(LongJobSimulation):
                 self.model.publish(job)
 
     def apply(self, edits: Sequence[Edit]) -> list[bool]:
-        return [each for batch in apply_edits(self.store, edits) for each in batch]
+        results = apply_edits(self.store, edits)
+        if edits:
+            self.store.return_jobs()
+        return results
 
     def read_set(self, queue: str, state: RecordState) -> list[StoredJob]:
         """Return a queue's scheduled or failed jobs, the latest first."""
@@ -497,8 +523,9 @@ class RandomRun(LongJobSimulation):
         done: list[bool] = []
         self.store.calls_until_kill = self.random.choice([math.inf, 1, 2])
         with suppress(ConnectionLost):
-            for batch in apply_edits(self.store, edits):
-                done += batch
+            for batch in split_edits(edits):
+                done += apply_edits(self.store, batch)
+                self.store.return_jobs()
         self.store.calls_until_kill = math.inf
         assert all(done), "the operation has missed jobs"
         self.log("delete or move", queue, destination, jobs[: len(done)])
@@ -520,17 +547,42 @@ class RandomRun(LongJobSimulation):
         self.store.return_jobs()
 
     def remove_waiting(self) -> None:
-        """Find a waiting job by its id, and remove it from where it is, as a cancel does."""
+        """Find a waiting job by its id, and remove it from where it is."""
         states = (State.QUEUED, State.SCHEDULED, State.OUTBOX)
         if not (waiting := [job for state in states for job in self.model.select(state)]):
             return
         job = self.random.choice(waiting)
+        stored = self.locate(job)
+        self.log("remove", self.model.jobs.pop(job.name))
+        assert self.apply([Edit(stored)] * 2) == [True, False]
+        self.sent_calls.append(partial(apply_edits, self.store, [Edit(stored)]))
+
+    def locate(self, job: Job) -> StoredJob:
         found = [*map(StoredJob.from_record, self.store.find_records([job.id]))]
         found += (each for each in self.read_queued(job.queue) if not each.record)
         stored = [each for each in found if get_name(each.raw) == job.name]
         assert len(stored) == 1, f"{job} was found {len(stored)} times"
-        self.log("remove", self.model.jobs.pop(job.name))
-        assert self.apply([Edit(stored[0])] * 2) == [True, False]
+        return stored[0]
+
+    def cancel(self) -> None:
+        """Cancel one job. The call may arrive again later, and its caller may die before it has reported the job."""
+        ended_states = (State.FAILED, State.CANCELLED)
+        if not (jobs := [job for job in self.model.jobs.values() if job.state not in ended_states]):
+            return
+        job = self.random.choice(jobs)
+        self.log("cancel", job)
+        claimed_until = self.model.now // 1000 + 1
+        call = partial(cancel_jobs, self.store, [Edit(self.locate(job))], claimed_until)
+        self.sent_calls.append(call)
+        [(effect, ended)] = call()
+        self.note_cancel(job)
+        assert effect is (
+            CancelEffect.ENDED if job.state is State.CANCELLED else CancelEffect.MARKED
+        )
+        if ended:
+            self.unreported[job.name] = 1000 * claimed_until
+            if self.chance(0.7):
+                self.confirm_cancellation(ended)
 
     def run_now(self) -> None:
         """Make a scheduled job due."""
@@ -653,6 +705,7 @@ class RandomRun(LongJobSimulation):
 
     def check_rolled_back(self, queue: str) -> None:
         """Check that stock workers can see all waiting jobs of a queue, and the last call of each debounced one."""
+        self.end_cancelled_jobs()
         snapshot, model = self.store.take_snapshot(), self.model
         locations = dict(snapshot.messages)
         for job in model.select(State.QUEUED, queue) + model.select(State.SCHEDULED, queue):
@@ -722,6 +775,7 @@ class LongJobRun(RandomRun):
             self.reach_checkpoints: 50,
             self.deliver_late_checkpoints: 8,
             self.cancel: 2,
+            self.revoke: 2,
         }
 
 

@@ -21,7 +21,7 @@ def test_a_revoke_that_arrives_while_a_job_returns_to_kombus_list_is_kept(
         records = list(read_records(references))
         # Only once: on Valkey, each write may reorder the record's fields, and so make the caller read it again.
         monkeypatch.setattr(store, "read_records", read_records)
-        store.revoke(["a1"], 60, 100)
+        store.revoke(["a1"])
         return records
 
     monkeypatch.setattr(store, "read_records", read_and_revoke)
@@ -65,7 +65,7 @@ def test_an_ordered_queue_keeps_its_order_if_an_operator_dies_while_returning_jo
     fleet.store.set_queue_options("jobs", QueueOptions(single_active=True))
     fleet.publish("a*3")
     adopt(fleet.store, "jobs", 0, 3)
-    fleet.store.revoke(["a2"], 60, 100)
+    fleet.store.revoke(["a2"])
     monkeypatch.setattr(fleet.store, "return_jobs", lambda: None)
     unadopt(fleet.store, "jobs")
     assert fleet.drain() == "a1 a2 a3"

@@ -30,7 +30,7 @@ def test_a_revoke_lasts_as_long_as_its_job_waits(fleet: Fleet, clock, is_retry):
     fleet.publish("a*1")
     fleet.fetch()
     fleet.slots["a1"].schedule(400 * DAY * 1000, keep_position=is_retry)
-    fleet.store.revoke(["a1"], 60, 100)
+    fleet.store.revoke(["a1"])
     assert fleet.client.ttl("strategies:revoked") == -1
     clock.advance(400 * DAY + 1)
     fleet.heartbeat("worker")
@@ -38,11 +38,11 @@ def test_a_revoke_lasts_as_long_as_its_job_waits(fleet: Fleet, clock, is_retry):
     fleet.store.promote_scheduled(["jobs"])
     assert not fleet.client.exists("strategies:revoked")
     assert fleet.fetch() == "a1"
-    assert fleet.slots["a1"].held.is_revoked
+    assert fleet.slots["a1"].held.is_cancelled
 
 
 def test_an_expired_revoke_applies_only_to_a_message_that_was_published_before(fleet: Fleet, clock):
-    fleet.store.revoke(["a1"], 60, 100)
+    fleet.store.revoke(["a1"])
     for _ in range(2):
         envelope = json.loads(build_message("a1"))
         envelope["properties"][SENT_AT_PROPERTY] = clock.time()
@@ -51,7 +51,7 @@ def test_an_expired_revoke_applies_only_to_a_message_that_was_published_before(f
     fleet.heartbeat("worker")
     fleet.store.maintain_queues([])
     slot = fleet.slot()
-    assert [slot.held.is_revoked for _ in iter(slot.fetch, None)] == [True, False]
+    assert [slot.held.is_cancelled for _ in iter(slot.fetch, None)] == [True, False]
 
 
 @pytest.mark.parametrize("worker_stops", [False, True], ids=["next fetch", "shutdown"])

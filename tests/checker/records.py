@@ -29,7 +29,7 @@ return found
 """
 #: The keys in which each member belongs to one record.
 MEMBER_KEYS = (
-    r"messages|repeats|outbox|"
+    r"messages|repeats|failed_ids|outbox|"
     r"\{.+\}:(scheduled|failed|succeeded|evictable|protected|unreported|by_tenant|jobs:.*)"
 )
 
@@ -76,12 +76,16 @@ def _list_needed(reference: str, record: dict[str, Any]) -> Iterator[Entry]:
     yield "messages", reference
     if "\0" in reference:
         yield "repeats", reference
+    if state == "failed" and not record.get("superseded"):
+        yield "failed_ids", f"{_get_tenant(record.get('subqueue', ''))}\0{reference}"
     if state == "queued":
         yield f"{queue}:jobs:{record['priority']}:{record['subqueue']}", reference
     elif state == "running":
         yield f"worker:{record['tag'].rsplit(':', 2)[0]}", f"{record['tag']} {reference}"
     elif state == "outbox":
         yield "outbox", reference
+    elif state == "cancelled":
+        yield f"{queue}:unreported", reference
     else:
         member = f"{record['member'].partition(' ')[0]} {reference}"
         tenant = ID_SEPARATOR if record.get("unsorted") else _get_tenant(record.get("subqueue", ""))

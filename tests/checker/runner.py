@@ -22,7 +22,9 @@ from tests.checker.records import find_inconsistencies
 from tests.checker.workload import EARLIER_RESULT, TIMEOUT, Workload
 
 #: The keys of failed and succeeded jobs.
-KEPT_JOB_KEYS = r"records|messages|repeats|\{\w+\}:(failed|succeeded|evictable|protected|by_tenant)"
+KEPT_JOB_KEYS = (
+    r"records|messages|repeats|failed_ids|\{\w+\}:(failed|succeeded|evictable|protected|by_tenant)"
+)
 #: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
 PERMANENT_KEYS = (
     r"_kombu\.binding.*|strategies:(layout|epoch|revoked|queues|plans|partitions|kept_bytes:\w+|"
@@ -31,7 +33,7 @@ PERMANENT_KEYS = (
 #: The keys that may expire later than ``MAX_TTL``: statistics, and records whose number does not follow the traffic.
 LASTING_KEYS = (
     r"unacked_mutex|"  # Kombu's lock stays for five minutes if the reply to its SET is lost.
-    r"strategies:(revision|clock|usage_queues|"
+    r"strategies:(revision|clock|revoke_horizons|usage_queues|"
     r"(usage_report_number|requeued):.*|"
     r"limit:(queue:\w+|task:[^[]+)|"
     r"\{\w+\}:(stats|usage.*|run_times))"

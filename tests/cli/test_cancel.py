@@ -16,7 +16,6 @@ from celery_strategies.broker.models import Placement, QueueOptions, QueueSpec, 
 from celery_strategies.broker.operations.audit import iter_audit_log
 from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH, get_time
 from celery_strategies.resumable.models import Checkpoint
-from celery_strategies.upstream.worker import REVOKE_RETENTION
 from tests.support import signing
 from tests.support.client import cancel_job
 
@@ -195,7 +194,7 @@ def test_a_running_job_is_cancelled_although_redis_keeps_no_more_revokes(
 ):
     monkeypatch.setattr(cancel, "REVOKE_RETENTION", (REVOKE_RETENTION[0], 2))
     start("a")
-    store.revoke(["x", "y"], 10**6, 2)
+    store.revoke(["x", "y"])
     assert command("jobs cancel a -f").startswith("1 job cancelled\n")
     assert queues.get_job("a").is_revoked
     assert get_revoked() == ["x", "y"]
@@ -385,7 +384,7 @@ def test_a_revoked_job_does_not_run_after_days_and_detours(
         first = make_worker()
         first.drain() if place == "scheduled" else store.classify("test", QueueSpec("jobs"))
         first.stop()
-    store.revoke(["a"], *REVOKE_RETENTION)
+    store.revoke(["a"])
     if place != "new":  # The record is enough.
         redis.client.delete("strategies:revoked")
     clock.advance(30 * 86_400)
@@ -408,7 +407,7 @@ def test_a_stock_worker_does_not_run_a_revoked_job_after_a_rollback(
     for name in "abc":
         send(name, task_id=name, tenant="acme")
     store.classify("test", QueueSpec("jobs"))
-    store.revoke(["a"], *REVOKE_RETENTION)
+    store.revoke(["a"])
     command("jobs cancel b -f")
     assert command("rollback").startswith("2 jobs moved")
     start_worker(stock=True, pool="solo")

@@ -165,7 +165,7 @@ def test_a_job_that_will_be_discarded_is_not_reported_as_due(command, send, stor
     send("b", task_id="expiring", countdown=7080, expires=600)
     while reservation := fake_worker().fetch():
         store.schedule(reservation.tag, time.time() + 7080)
-    store.revoke(["revoked"], 60, 10)
+    store.revoke(["revoked"])
     assert "is revoked, and will not run" in command("explain revoked")
     assert "expires before it is due, and will not run" in command("explain expiring")
     assert command("jobs list revoked").endswith("revoked: will not run\n")

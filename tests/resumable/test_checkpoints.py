@@ -861,7 +861,7 @@ def test_a_task_that_swallows_the_interruption_gets_it_again(app, make_worker):
 
     @app.task(name="stubborn", shared=False, resumable=True, bind=True, ignore_result=False)
     def stubborn(self):
-        worker.context.store.revoke([self.request.id], 60, 100)
+        worker.context.store.revoke([self.request.id])
         try:
             checkpoint(None)
         except BaseException as error:

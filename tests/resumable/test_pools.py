@@ -44,7 +44,7 @@ def test_a_job_gives_way_moves_in_a_deploy_and_is_cancelled(
     start_worker(pool=pool, project=PROJECT)
     log.wait(count + 1)
     with connect(app) as store:
-        store.revoke([result.id], 60, 100)
+        store.revoke([result.id])
     wait_until(lambda: result.state == "REVOKED", "the job is cancelled")
     entries = log.read()
     numbers = [int(entry.split()[1]) for entry in entries if entry[-1].isdigit()]

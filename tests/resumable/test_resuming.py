@@ -85,7 +85,7 @@ def test_a_task_can_tell_a_cancel_from_a_yield(
     def look():
         worker.context.table.worker.stopping = True
         if cancels:
-            worker.context.store.revoke([result.id], 60, 100)
+            worker.context.store.revoke([result.id])
         try:
             checkpoint(1)
         except (JobCancelled, JobYielded) as error:
@@ -817,7 +817,7 @@ def test_redis_forgets_the_position_as_soon_as_the_loop_ends(task, make_worker, 
 @pytest.mark.parametrize("retries", [False, True], ids=["checkpoint", "retry"])
 def test_a_cancelled_job_that_runs_ends_its_chain_at_once(task, make_worker, retries):
     def work():
-        worker.context.store.revoke([long.request.id], 60, 100)
+        worker.context.store.revoke([long.request.id])
         long.retry(countdown=600) if retries else checkpoint(1)
 
     long, worker = task(work), make_worker()

@@ -200,7 +200,7 @@ def test_no_step_of_a_canvas_is_dropped_or_delayed(app, declare, redis, decorato
 
 
 def end_by_revoke(jobs, web1, redis, job_id):
-    jobs.store.revoke([job_id], 60, 10)
+    jobs.store.revoke([job_id])
 
 
 def end_by_rollback(jobs, web1, redis, job_id):

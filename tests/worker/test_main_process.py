@@ -49,8 +49,8 @@ def test_a_revoke_that_only_redis_knows_stops_a_job_until_it_expires(
     worker = make_worker()
     revoked = app.send_task("work", ["revoked"])
     with connect(app) as store:
-        store.revoke([revoked.id], 100, 10)
-        store.revoke(["expired"], 10, 10)
+        store.revoke([revoked.id])
+        store.revoke(["expired"])
     clock.advance(10)
     app.send_task("work", ["expired"], task_id="expired")
     worker.drain()
@@ -66,7 +66,7 @@ def test_a_revoked_job_does_not_run_after_days_of_waiting(
     if has_record:
         make_worker().drain()
     with connect(app) as store:
-        store.revoke(["revoked"], 10_800, 10)
+        store.revoke(["revoked"])
     clock.advance(3 * 86_400 + 1)
     worker = make_worker()
     worker.run_for(clock, 11)

@@ -142,7 +142,7 @@ class Cancellation(Operation):
     def _shares_id(self, job: Job) -> bool:
         """Return whether an unfinished job that is not selected has a job's id."""
         search = Search(self.app, self.store, JobSelector(ids=[job.id], states=UNFINISHED_STATES))
-        return not all(self.search.selector.matches(other, search.now) for other in search)
+        return any(self.search.selector.find_doubts(other, search.now) != [] for other in search)
 
     # Running jobs
 

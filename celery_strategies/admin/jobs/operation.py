@@ -246,6 +246,7 @@ class Operation:
                         self._count(job)
                     else:
                         missed.append(job)
+                store.return_jobs()
                 if self._on_progress is not None:
                     self._on_progress(self.changed)
         return missed

@@ -47,12 +47,15 @@ class Edit(NamedTuple):
 
 
 def apply_edits(store: Store, batch: Sequence[Edit]) -> list[bool]:
-    """Apply a batch of edits in order, and return for each whether the job was still there."""
+    """Apply a batch of edits in order, and return for each whether the job was still there.
+
+    Call ``Store.return_jobs`` next.
+    """
     arguments = chain.from_iterable(
         (*edit.identify(), edit.replacement, edit.queue, edit.priority, int(edit.holds))
         for edit in batch
     )
-    return list(map(bool, store.put_back("edit_jobs", *arguments)))
+    return list(map(bool, store.run_script("edit_jobs", *arguments)))
 
 
 def cancel_jobs(

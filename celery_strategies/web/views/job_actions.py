@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from flask import Blueprint, Response, request
 
-from celery_strategies.admin import CancelResult, JobSelector, JobState, OperationResult
+from celery_strategies.admin import CancelResult, Client, JobSelector, JobState, OperationResult
 from celery_strategies.admin.formatting import format_count, format_result
 from celery_strategies.admin.snapshot import FINISHED_STATES, UNFINISHED_STATES, UNSTARTED_STATES
 from celery_strategies.web.context import get_dashboard, get_snapshot
@@ -110,9 +110,21 @@ def _parse_request() -> tuple[str, JobSelector]:
     return verb, build_selector(filters)
 
 
+def _refuse_shared_ids(client: Client, selector: JobSelector) -> None:
+    """Raise ValueError if a ticked row would also select the job of another tenant."""
+    tenants: dict[str, str | None] = {}
+    for job in [] if selector.tenant else client.list_jobs(selector, limit=None).jobs:
+        if tenants.setdefault(job.id, job.tenant) != job.tenant:
+            raise ValueError(
+                f"several tenants have a job {job.id}. Filter the list by tenant first"
+            )
+
+
 def _run(verb: str, selector: JobSelector, *, dry_run: bool) -> OperationResult:
     """Call the verb's method."""
     with get_dashboard().open_client() as client:
+        if request.args["scope"] == "selected":
+            _refuse_shared_ids(client, selector)
         if verb == "move":
             return client.move(selector, request.args["to"], dry_run=dry_run)
         if verb == "retry":

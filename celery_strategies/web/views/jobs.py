@@ -44,7 +44,7 @@ def list_jobs() -> Response:
 
 @blueprint.get("/job")
 def show_job() -> Response:
-    """Show the job ``id``, and why it waits. With ``queue``, only that queue is searched."""
+    """Show the job ``id``, and why it waits. ``queue`` and ``tenant`` narrow the search."""
     dashboard, job_id = get_dashboard(), request.args.get("id", "").strip()
     if not job_id:
         raise ValueError("a job id is required")
@@ -55,6 +55,7 @@ def show_job() -> Response:
             explanation = client.explain(
                 job_id,
                 queue=request.args.get("queue"),
+                tenant=request.args.get("tenant"),
                 timeout=SEARCH_TIMEOUT,
                 snapshot=get_snapshot(),
             )
