@@ -222,11 +222,14 @@ def test_a_chord_without_a_root_job_is_cancelled_by_the_id_of_its_group(app, cli
     assert app.AsyncResult(result.id).ready()
 
 
-def test_the_last_step_of_a_cancelled_chain_is_revoked_while_the_first_runs(
-    app, client, fake_worker
+def test_the_last_step_of_a_cancelled_chain_is_revoked_when_the_first_ends(
+    app, client, make_worker, log
 ):
     work = app.tasks["work"].si
-    result = (work("a").set(task_id="root") | work("b") | work("c")).delay()
-    fake_worker().fetch()
+    result = (work("a", 1).set(task_id="root") | work("b") | work("c")).delay()
+    worker = make_worker()
+    worker.drain()
     assert client.cancel(JobSelector(root_id="root")).running == 1
-    assert result.state == "REVOKED"
+    worker.finish()
+    worker.drain()
+    assert (log.read(), result.state) == (["a"], "REVOKED")

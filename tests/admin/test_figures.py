@@ -146,6 +146,7 @@ def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker
     task = json.loads(command("tasks --json"))["proj:work"]
     assert task["totals"] == {
         "succeeded": 3,
+        "ignored": 0,
         "expected": 0,
         "failed": 1,
         "retried": 1,

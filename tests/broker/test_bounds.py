@@ -39,6 +39,7 @@ def test_the_timers_of_one_queue_do_not_concern_the_workers_of_another(fleet: Fl
     assert fleet.store.promote_scheduled(["elsewhere"]) is None
 
 
-def test_the_number_of_stored_revokes_is_capped(fleet: Fleet):
+def test_the_number_of_stored_revokes_is_capped(fleet: Fleet, monkeypatch):
+    monkeypatch.setattr("celery_strategies.broker.store.workers.MAX_REVOKED_IDS", 250)
     fleet.store.revoke([f"{n:03}" for n in range(300)])
-    assert len(fleet.store.get_revoked()) == 250
+    assert fleet.client.zcard(fleet.store.keys.revoked) == 250

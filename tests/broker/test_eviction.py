@@ -63,7 +63,7 @@ def test_pauses_overrides_and_revokes_stay(fleet: Fleet, evict):
     assert fleet.drain("jobs other") == ""
     fleet.publish("e*1")
     assert fleet.slot().start(TaskLimit("pause of mail", LimitRule())) is None
-    assert store.is_revoked("revoked", b"revoked")
+    assert fleet.client.zscore(KEYS.revoked, "revoked")
 
 
 def test_the_latest_call_of_a_debounced_job_stays(fleet: Fleet, evict):

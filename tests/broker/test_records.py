@@ -26,8 +26,8 @@ def test_a_revoke_that_arrives_while_a_job_returns_to_kombus_list_is_kept(
 
     monkeypatch.setattr(store, "read_records", read_and_revoke)
     fleet.slots["a1"].requeue(RequeueReason.CRASHED)
-    [message] = fleet.client.lrange("jobs", 0, -1)
-    assert json.loads(message)["headers"].get("expires", "").startswith("2000")
+    assert not fleet.client.exists("jobs", store.keys.outbox)
+    assert store.claim_report(["jobs"], 1000).reference == b"a1"
 
 
 def test_a_second_caller_does_not_return_a_job_again(fleet: Fleet, monkeypatch):
@@ -65,7 +65,10 @@ def test_an_ordered_queue_keeps_its_order_if_an_operator_dies_while_returning_jo
     fleet.store.set_queue_options("jobs", QueueOptions(single_active=True))
     fleet.publish("a*3")
     adopt(fleet.store, "jobs", 0, 3)
-    fleet.store.revoke(["a2"])
+    [record] = fleet.store.find_records(["a2"])  # A change would send it through the outbox.
+    fleet.client.hset(
+        fleet.store.keys.records, "a2", json.dumps({**record.fields, "redelivered_at": 1})
+    )
     monkeypatch.setattr(fleet.store, "return_jobs", lambda: None)
     unadopt(fleet.store, "jobs")
     assert fleet.drain() == "a1 a2 a3"

@@ -25,7 +25,7 @@ def test_kombu_restores_no_job_that_one_of_our_workers_holds(fleet: Fleet):
 
 
 @pytest.mark.parametrize("is_retry", [False, True], ids=["eta", "retry in a sequence"])
-def test_a_revoke_lasts_as_long_as_its_job_waits(fleet: Fleet, clock, is_retry):
+def test_a_revoked_job_stays_cancelled_when_its_id_is_forgotten(fleet: Fleet, clock, is_retry):
     fleet.store.set_queue_options("jobs", replace(FAIR, ordered=True))
     fleet.publish("a*1")
     fleet.fetch()
@@ -37,17 +37,17 @@ def test_a_revoke_lasts_as_long_as_its_job_waits(fleet: Fleet, clock, is_retry):
     fleet.store.maintain_queues([])
     fleet.store.promote_scheduled(["jobs"])
     assert not fleet.client.exists("strategies:revoked")
-    assert fleet.fetch() == "a1"
-    assert fleet.slots["a1"].held.is_cancelled
+    assert fleet.drain() == ""
+    assert fleet.store.claim_report(["jobs"], 1000).reference == b"a1"
 
 
-def test_an_expired_revoke_applies_only_to_a_message_that_was_published_before(fleet: Fleet, clock):
+def test_a_revoke_applies_only_to_a_message_that_was_published_before(fleet: Fleet, clock):
     fleet.store.revoke(["a1"])
-    for _ in range(2):
+    for offset in (-0.001, 0.001):
         envelope = json.loads(build_message("a1"))
-        envelope["properties"][SENT_AT_PROPERTY] = clock.time()
+        envelope["properties"][SENT_AT_PROPERTY] = clock.time() + offset
         fleet.client.lpush("jobs", json.dumps(envelope))
-        clock.advance(61)
+    clock.advance(29 * DAY)
     fleet.heartbeat("worker")
     fleet.store.maintain_queues([])
     slot = fleet.slot()

@@ -64,7 +64,7 @@ def test_a_record_without_its_reference_message_or_index_entry_is_found(client, 
         ("running", 1),
         ("scheduled", 2),
         ("succeeded", 2),
-        ("failed", 3),
+        ("failed", 4),
     ],
 )
 def test_a_reference_without_a_record_is_found(client, job, count):

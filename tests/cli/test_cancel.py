@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import time
-from unittest.mock import Mock
+from contextlib import suppress
+from unittest.mock import Mock, patch
 
 import pytest
 from celery import chord, signals
@@ -14,6 +15,7 @@ from celery_strategies.admin.jobs import cancel, operation
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
 from celery_strategies.broker.models import Placement, QueueOptions, QueueSpec, RaisedError
 from celery_strategies.broker.operations.audit import iter_audit_log
+from celery_strategies.broker.operations.editing import cancel_jobs
 from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH, get_time
 from celery_strategies.resumable.models import Checkpoint
 from tests.support import signing
@@ -29,11 +31,26 @@ def get_revoked(redis):
 
 
 @pytest.fixture
-def revoke(app, monkeypatch):
-    """Replaces Celery's remote control command."""
-    monkeypatch.setattr(app.control, "revoke", Mock())
+def broadcast(app, monkeypatch):
+    """Replaces Celery's remote control."""
+    monkeypatch.setattr(app.control, "broadcast", Mock())
     monkeypatch.setattr(cancel, "TERMINATION_TIMEOUT", 0)
-    return app.control.revoke
+    return app.control.broadcast
+
+
+@pytest.fixture
+def before_first_change(monkeypatch):
+    """Call a function after a cancel has found its first jobs, and before it changes them."""
+
+    def install(function):
+        def call_once(*arguments):
+            monkeypatch.setattr(cancel, "cancel_jobs", cancel_jobs)
+            function()
+            return cancel_jobs(*arguments)
+
+        monkeypatch.setattr(cancel, "cancel_jobs", call_once)
+
+    return install
 
 
 @pytest.fixture
@@ -66,7 +83,7 @@ def test_a_waiting_job_ends_as_revoked_and_fails_its_chord(app, redis, command, 
     assert states == ["REVOKED", "SUCCESS", "FAILURE"]
 
 
-def test_a_cancel_is_counted_confirmed_and_audited(command, send, start, store, get_revoked):
+def test_a_cancel_is_counted_confirmed_and_audited(command, send, start, store):
     store.keep_failed(start("failed").tag, RaisedError("KeyError", "", ""))
     start("runs")
     send("waits", task_id="waits")
@@ -77,13 +94,13 @@ def test_a_cancel_is_counted_confirmed_and_audited(command, send, start, store, 
     ]
     assert "Cancel 2 jobs? This cannot be undone." in command("jobs cancel --task work", 1)
     assert "cancel applies only to jobs that are" in command("jobs cancel --state failed", 1)
-    assert (get_revoked(), list(iter_audit_log(store))) == ([], [])
+    assert "revoked" not in command("jobs list")
+    assert list(iter_audit_log(store)) == []
 
     assert command("jobs cancel --task work -f").splitlines() == [
         "2 jobs cancelled",
         f"1 running job will {RUNS_ON}",
     ]
-    assert get_revoked() == ["runs", "waits"]
     [entry] = iter_audit_log(store)
     assert (entry.action, entry.details) == ("cancel jobs", {"task": "work", "changed": 2})
     assert "revoked: stops at its next checkpoint" in command("jobs list runs")
@@ -91,47 +108,57 @@ def test_a_cancel_is_counted_confirmed_and_audited(command, send, start, store, 
     assert "not cancelled: failed gone." in command("jobs cancel failed gone runs -f", 1)
 
 
-def test_workers_are_told_only_of_jobs_that_do_not_run(command, send, start, revoke):
+def test_neither_workers_nor_redis_remember_a_cancelled_id(
+    command, send, start, broadcast, get_revoked
+):
     start("runs")
     send("waits", task_id="waits")
-    command("jobs cancel -f")
-    revoke.assert_called_once_with(["waits"], terminate=False)
+    assert command("jobs cancel -f").startswith("2 jobs cancelled")
+    assert (broadcast.called, get_revoked()) == (False, [])
 
 
-def test_workers_are_not_told_of_jobs_that_have_ended_during_the_search(
-    command, send, start, store, fake_worker, revoke, monkeypatch
+def test_a_job_that_ends_during_the_search_is_not_confused_with_the_next_of_its_id(
+    app, start, store, queues, before_first_change
 ):
-    """Before version 5.7, Celery would replace their results with REVOKED."""
-    running = start("runs")
-    send("starts", task_id="starts")
-    send("waits", task_id="waits")
-
-    def end_two_first(cancellation, *args, apply=cancel.Cancellation.apply):
-        store.ack(running.tag)
-        store.keep_failed(fake_worker().fetch().tag, RaisedError("KeyError", "", ""))
-        return apply(cancellation, *args)
-
-    monkeypatch.setattr(cancel.Cancellation, "apply", end_two_first)
-    command("jobs cancel -f")
-    revoke.assert_called_once_with(["waits"], terminate=False)
+    app.conf.strategies_fair_share = True
+    first = start("a", tenant="acme")
+    before_first_change(lambda: (store.ack(first.tag), start("a", tenant="bolt")))
+    assert not cancel_job(queues, "a", tenant="acme")
+    assert not queues.get_job("a").is_revoked
+    assert app.backend.get_state("a") == "PENDING"
 
 
+@pytest.mark.parametrize("selection", ["a", "--task work"])
 def test_a_job_that_starts_during_the_search_is_terminated(
-    command, send, store, fake_worker, revoke, monkeypatch
+    command, send, store, fake_worker, broadcast, before_first_change, selection
 ):
     send("a", task_id="a")
     fetched = []
+    before_first_change(lambda: fetched.append(fake_worker(pool="prefork").fetch()))
+    broadcast.side_effect = lambda *_, **__: store.ack(fetched[0].tag)
+    assert (
+        command(f"jobs cancel {selection} --terminate -f")
+        == "1 job cancelled\n1 running job terminated\n"
+    )
+    assert broadcast.call_args.args[1]["tags"] == [fetched[0].tag.encode()]
 
-    def fetch_first(cancellation, *args, apply=cancel.Cancellation.apply):
-        fetched.append(fake_worker(pool="prefork").fetch())
-        return apply(cancellation, *args)
 
-    monkeypatch.setattr(cancel.Cancellation, "apply", fetch_first)
-    monkeypatch.setattr(cancel, "TERMINATION_TIMEOUT", 3600)
-    monkeypatch.setattr(cancel, "time", Mock(monotonic=lambda: 0))
-    cancel.time.sleep.side_effect = lambda _: store.ack(fetched[0].tag)
-    assert command("jobs cancel a --terminate -f") == "1 job cancelled\n1 running job terminated\n"
-    revoke.assert_called_once_with(["a"], terminate=True)
+@pytest.mark.parametrize("selection", ["a", "--task work"])
+def test_a_retry_that_is_being_published_is_cancelled(
+    command, send, start, store, monkeypatch, selection
+):
+    running = start("a")
+    assert not store.check_cancelled(running.tag, will_publish=True)
+
+    def publish_retry(_):
+        send("a", task_id="a", retries=1)
+        store.ack(running.tag)
+
+    monkeypatch.setattr(
+        cancel, "time", Mock(time=time.time, monotonic=lambda: 0, sleep=publish_retry)
+    )
+    assert command(f"jobs cancel {selection} -f") == "1 job cancelled\n"
+    assert command("jobs list") == "No job matches.\n"
 
 
 @pytest.mark.parametrize(
@@ -145,7 +172,7 @@ def test_a_job_that_starts_during_the_search_is_terminated(
     ids=["threads", "solo", "asyncio", "prefork"],
 )
 def test_a_job_that_is_not_terminated_is_an_error(
-    command, start, revoke, get_revoked, kind, reason, is_tried
+    command, start, broadcast, queues, kind, reason, is_tried
 ):
     start("a", kind)
     assert command("jobs cancel a --terminate -f", 1).splitlines()[:3] == [
@@ -153,7 +180,7 @@ def test_a_job_that_is_not_terminated_is_an_error(
         f"1 running job not terminated: {reason}",
         f"1 running job will {RUNS_ON}",
     ]
-    assert (get_revoked(), revoke.called) == (["a"], is_tried)
+    assert (queues.get_job("a").is_revoked, broadcast.called) == (True, is_tried)
 
 
 def test_a_dry_run_says_what_cannot_be_terminated(app, command, send, start, fake_worker):
@@ -171,11 +198,11 @@ def test_a_dry_run_says_what_cannot_be_terminated(app, command, send, start, fak
     assert result["not_terminated"] == {"remote control is disabled": 2}
 
 
-def test_a_message_that_is_not_a_task_is_skipped(app, command, get_revoked):
+def test_a_message_that_is_not_a_task_is_skipped(app, redis, command):
     with app.producer_or_acquire() as producer:
         producer.publish({}, routing_key="jobs", correlation_id="a")
     assert "1 job skipped: no task in the headers" in command("jobs cancel -f")
-    assert get_revoked() == []
+    assert redis.client.llen("jobs") == 1
 
 
 def test_a_cancel_outlasts_the_eta_of_a_job_that_a_slot_is_scheduling(
@@ -187,28 +214,6 @@ def test_a_cancel_outlasts_the_eta_of_a_job_that_a_slot_is_scheduling(
     clock.advance(86_401)
     make_worker().drain()
     assert (log.read(), command("jobs list")) == ([], "No job matches.\n")
-
-
-def test_a_running_job_is_cancelled_although_redis_keeps_no_more_revokes(
-    command, start, store, queues, get_revoked, monkeypatch
-):
-    monkeypatch.setattr(cancel, "REVOKE_RETENTION", (REVOKE_RETENTION[0], 2))
-    start("a")
-    store.revoke(["x", "y"])
-    assert command("jobs cancel a -f").startswith("1 job cancelled\n")
-    assert queues.get_job("a").is_revoked
-    assert get_revoked() == ["x", "y"]
-
-
-def test_more_jobs_can_be_cancelled_than_redis_keeps_revokes(
-    redis, command, send, start, queues, monkeypatch
-):
-    monkeypatch.setattr(cancel, "REVOKE_RETENTION", (REVOKE_RETENTION[0], 2))
-    start("a")
-    for name in "bcde":
-        send(name, task_id=name)
-    assert "5 jobs cancelled" in command("jobs cancel -f")
-    assert (queues.get_job("a").is_revoked, redis.client.llen("jobs")) == (True, 0)
 
 
 @pytest.mark.parametrize("place", ["new", "classified", "paused", "scheduled", "ordered retry"])
@@ -246,7 +251,7 @@ def test_a_cancel_deep_in_a_list_leaves_the_rest_to_stock_workers(redis, send, s
 
 @pytest.mark.parametrize("mover", ["worker", "operator"])
 def test_a_job_that_moves_before_its_removal_is_followed_and_announced_once(
-    app, redis, command, send, store, queues, revoke, request, mover
+    app, redis, command, send, store, queues, before_first_change, request, mover
 ):
     def move(*_, **__):
         if mover == "worker":
@@ -257,7 +262,8 @@ def test_a_job_that_moves_before_its_removal_is_followed_and_announced_once(
     def receive(sender, request, **_):
         received.append((sender.name, request.id))
 
-    received, revoke.side_effect = [], move
+    received = []
+    before_first_change(move)
     signals.task_revoked.connect(receive)
     request.addfinalizer(lambda: signals.task_revoked.disconnect(receive))
     store.set_queue_options("jobs", FAIR)
@@ -265,7 +271,7 @@ def test_a_job_that_moves_before_its_removal_is_followed_and_announced_once(
     with redis.client.pubsub() as events:
         events.psubscribe("*celeryev*")
         assert events.get_message(timeout=10)
-        assert cancel_job(queues, "a", queue="jobs")
+        assert cancel_job(queues, "a")
         assert (queues.get_job("a"), received) == (None, [("work", "a")])
         assert events.get_message(timeout=10)["channel"].endswith("task.revoked")
 
@@ -279,12 +285,19 @@ def test_a_chain_and_its_chord_end_without_a_worker(app, queues):
     assert states == ["REVOKED", "REVOKED", "FAILURE"]
 
 
-def test_a_job_stays_if_its_state_cannot_be_stored(app, send, queues, monkeypatch):
+@pytest.mark.parametrize("error", [RuntimeError, KeyboardInterrupt])
+def test_a_worker_reports_a_job_if_the_command_cannot(
+    app, clock, send, queues, make_worker, log, error
+):
     send("a", task_id="a")
-    monkeypatch.setattr(app.backend, "store_result", Mock(side_effect=RuntimeError))
-    with pytest.raises(RuntimeError):
-        cancel_job(queues, "a")
-    assert queues.get_job("a").is_revoked
+    with patch.object(app.backend, "store_result", side_effect=error), suppress(KeyboardInterrupt):
+        result = queues.cancel(JobSelector(ids=["a"]))
+        assert result.warnings == {
+            "left for a worker to report, because the result backend has failed": 1
+        }
+    clock.advance(cancel.CLAIM_SECONDS + 1)
+    make_worker().drain()
+    assert (log.read(), app.backend.get_state("a")) == ([], "REVOKED")
 
 
 def test_only_a_verified_message_gets_an_outcome(app, send, command, queues):
@@ -292,11 +305,11 @@ def test_only_a_verified_message_gets_an_outcome(app, send, command, queues):
     send("a", task_id="a", serializer="signed")
     send("b", task_id="b", serializer="json")
     assert command("jobs cancel -f").splitlines() == [
-        "1 job cancelled",
-        "1 job skipped: only revoked, because this app cannot read the body",
+        "2 jobs cancelled",
+        "1 job left for a worker to report, because this app cannot read the body",
     ]
     assert [app.backend.get_state(name) for name in "ab"] == ["REVOKED", "PENDING"]
-    assert queues.get_job("b").is_revoked
+    assert queues.get_job("b") is None
 
 
 @pytest.mark.parametrize("decorator", [unique(), debounce(60)], ids=["unique", "debounce"])
@@ -322,15 +335,12 @@ def test_a_cancelled_running_job_absorbs_no_call(app, store, queues, fake_worker
     assert first != second == sync.delay().id
 
 
-def test_the_retry_of_a_cancelled_job_does_not_run_after_the_revoke_has_expired(
-    app, redis, queues, make_worker
-):
+def test_the_retry_of_a_cancelled_job_does_not_run(app, redis, queues, make_worker):
     @app.task(name="flaky", shared=False, bind=True, ignore_result=False)
     def flaky(self):
         if not self.request.retries:
             assert cancel_job(queues, self.request.id)
             retry = self.retry(countdown=0, throw=False)
-            redis.client.delete("strategies:revoked")
             raise retry
 
     worker, result = make_worker(), flaky.delay()
@@ -338,21 +348,18 @@ def test_the_retry_of_a_cancelled_job_does_not_run_after_the_revoke_has_expired(
     assert result.state == "REVOKED"
 
 
-def test_an_application_cancels_only_the_jobs_of_the_given_tenant(
-    app, queues, send, start, store, get_revoked
-):
+def test_an_application_cancels_only_the_jobs_of_the_given_tenant(app, queues, send, start, store):
     app.conf.strategies_fair_share = True
     store.keep_failed(start("failed", tenant="acme").tag, RaisedError("KeyError", "", ""))
     start("runs", "threads", tenant="acme")
     send("waits", task_id="waits", tenant="acme")
     assert not any(cancel_job(queues, name, tenant="bolt") for name in ("runs", "waits"))
     assert not any(cancel_job(queues, name) for name in ("failed", "gone"))
-    assert get_revoked() == []
+    assert not any(queues.get_job(name).is_revoked for name in ("runs", "waits", "failed"))
     assert cancel_job(queues, "waits", queue="jobs", tenant="acme")
     assert (queues.get_job("waits"), queues.get_job("runs").is_revoked) == (None, False)
     result = queues.cancel(JobSelector(ids=["runs"]), terminate=True)
     assert result.not_terminated == {"the threads pool cannot terminate a job": 1}
-    assert get_revoked() == ["runs", "waits"]
 
 
 @pytest.mark.parametrize("option", ["", "--start-over"])
@@ -384,10 +391,11 @@ def test_a_revoked_job_does_not_run_after_days_and_detours(
         first = make_worker()
         first.drain() if place == "scheduled" else store.classify("test", QueueSpec("jobs"))
         first.stop()
+    clock.advance(1)
     store.revoke(["a"])
     if place != "new":  # The record is enough.
         redis.client.delete("strategies:revoked")
-    clock.advance(30 * 86_400)
+    clock.advance(29 * 86_400)
     if detour == "edit":
         monkeypatch.setattr(operation, "MAX_EDITED_LENGTH", 0)
     lines = {
@@ -409,18 +417,15 @@ def test_a_stock_worker_does_not_run_a_revoked_job_after_a_rollback(
     store.classify("test", QueueSpec("jobs"))
     store.revoke(["a"])
     command("jobs cancel b -f")
-    assert command("rollback").startswith("2 jobs moved")
+    assert command("rollback").startswith("1 job moved")
     start_worker(stock=True, pool="solo")
     assert log.wait(1) == ["c"]
 
 
-def test_a_failed_import_of_the_tasks_is_reported_once(
-    app, command, get_revoked, revoke, caplog, monkeypatch
-):
+def test_a_failed_import_of_the_tasks_is_reported_once(app, command, caplog, monkeypatch):
     app.conf.imports = ["no_such_module"]
-    monkeypatch.setattr(cancel, "BATCH_SIZE", 1)
+    monkeypatch.setattr("celery_strategies.broker.operations.editing.EDIT_BATCH_SIZE", 1)
     for task_id in "ab":
         app.send_task("not.imported", task_id=task_id, queue="jobs")
-    command("jobs cancel a b --force")
-    assert get_revoked() == ["a", "b"]
+    assert command("jobs cancel a b --force") == "2 jobs cancelled\n"
     assert sum("no_such_module" in message for message in caplog.messages) == 1

@@ -161,10 +161,10 @@ def test_resuming_what_is_not_paused_says_so(command):
 
 
 def test_a_job_that_will_be_discarded_is_not_reported_as_due(command, send, store, fake_worker):
-    send("a", task_id="revoked", countdown=7080)
     send("b", task_id="expiring", countdown=7080, expires=600)
     while reservation := fake_worker().fetch():
         store.schedule(reservation.tag, time.time() + 7080)
+    send("a", task_id="revoked", countdown=7080, sent_at=time.time() - 1)
     store.revoke(["revoked"])
     assert "is revoked, and will not run" in command("explain revoked")
     assert "expires before it is due, and will not run" in command("explain expiring")

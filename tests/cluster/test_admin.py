@@ -252,9 +252,10 @@ def test_changes_apply_in_every_partition(app, map_queues, store, send, command)
 
 def test_a_cancel_reaches_every_partition(app, map_queues, store, send, command):
     map_queues(jobs=["a", "b"], reports="c")
-    send("a", task_id="a")
-    assert command("jobs cancel a -f") == "1 job cancelled\n"
-    assert all(store(name).is_revoked("a", b"a") for name in "abc")
+    for queue in ("jobs", "jobs", "reports"):
+        send("a", queue, task_id="a")
+    assert command("jobs cancel a -f") == "3 jobs cancelled\n"
+    assert command("jobs list") == "No job matches.\n"
     assert "ended with REVOKED" in command("explain a")
     assert app.backend.get_state("a") == "REVOKED"
 

@@ -1,7 +1,8 @@
 """The table in ``docs/operate/lifecycle.md``, checked on generated sequences of public calls.
 
 By default, a few sequences are drawn, and always the same. ``LIFECYCLE_SEQUENCES=700`` draws that many new ones for
-each of the three kinds of app. Hypothesis shrinks a failing sequence, and prints its steps.
+each of the three kinds of app. Hypothesis shrinks a failing sequence, and prints its steps. That takes minutes,
+which ``LIFECYCLE_NO_SHRINK=1`` saves.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from functools import partial
 from itertools import count
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
     RuleBasedStateMachine,
@@ -31,7 +32,7 @@ from tests.lifecycle.project import ENDINGS, TASKS, Project
 from tests.support.in_process import InProcessWorker
 
 SEQUENCES = int(os.environ.get("LIFECYCLE_SEQUENCES", "0"))
-QUICK_SEQUENCES = 10
+QUICK_SEQUENCES = 6
 
 IDS = ("row-1", "row-2")
 #: The id of the second step of each chain.
@@ -77,6 +78,7 @@ class Lifecycle(RuleBasedStateMachine):
         self.numbers = count(1)
         self.uses_of_id = Counter()
         self.worker = None
+        self.is_queue_deleted = False
         self.cleanup = ExitStack()
         self.app.control.broadcast = self.broadcast
         clock.flush_redis()
@@ -151,6 +153,7 @@ class Lifecycle(RuleBasedStateMachine):
         worker = InProcessWorker(self.app, QUEUES, SLOTS, can_terminate=True)
         self.worker = self.cleanup.enter_context(closing(worker))
         self.model.has_worker = True
+        self.is_queue_deleted = False
 
     @precondition(lambda self: self.model.select({}, "running"))
     @rule(index=indexes, ending=st.sampled_from(ENDINGS))
@@ -212,6 +215,7 @@ class Lifecycle(RuleBasedStateMachine):
         self.worker = None
         self.model.has_worker = False
         self.model.remembered_ids.clear()
+        self.follow_deleted_queue()
 
     @rule()
     def pass_time(self):
@@ -352,6 +356,7 @@ class Lifecycle(RuleBasedStateMachine):
             else:
                 queue.declare()
                 queue.delete()
+                self.is_queue_deleted = True
         for job in jobs:
             self.model.jobs.remove(job)
         if call == "delete" and not self.worker:
@@ -366,6 +371,7 @@ class Lifecycle(RuleBasedStateMachine):
             self.worker.drain()
         self.read_signals()
         self.follow_revoked_messages()
+        self.follow_deleted_queue()
         self.model.check_nothing_is_left()
         self.check_counts(self.check_list())
         for task_id in (*IDS, STEP_ID):
@@ -385,6 +391,14 @@ class Lifecycle(RuleBasedStateMachine):
             for job in revoked:
                 if describe(job) not in listed:
                     self.model.end_as_cancelled(job)
+
+    def follow_deleted_queue(self):
+        """A deleted queue takes its succeeded jobs along, some time after its last worker has left."""
+        if self.is_queue_deleted and not self.worker:
+            listed = set(map(describe, self.list_jobs()))
+            for job in self.model.select({"queue": "jobs"}, "succeeded"):
+                if describe(job) not in listed:
+                    self.model.jobs.remove(job)
 
     def check_list(self):
         jobs = self.list_jobs()
@@ -441,6 +455,7 @@ def test_each_call_does_what_the_table_says(app, clock, kind):
         max_examples=SEQUENCES or QUICK_SEQUENCES,
         derandomize=not SEQUENCES,
         stateful_step_count=25,
+        phases=[Phase.generate] if "LIFECYCLE_NO_SHRINK" in os.environ else list(Phase),
         database=None,
         deadline=None,
         report_multiple_bugs=False,

@@ -1,4 +1,4 @@
-"""Plant each fault in a copy of the package, and run the model test or the checker against the copy."""
+"""Plant each fault in a copy of the package, and run a model test or the checker against the copy."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 
 from tests.checker.configuration import BLOCK_SIZE, draw_configuration
-from tests.mutations.catalog import MUTATIONS, ROOT, Mutation
+from tests.mutations.catalog import LIFECYCLE_MUTATIONS, MUTATIONS, ROOT, Mutation
 
 CHECKER_SEEDS = 3
 #: More than CI runs. The test stops at the first finding.
@@ -20,6 +20,8 @@ MODEL_SEEDS = "0:400"
 MODEL_TEST = (
     "pytest tests/broker/test_model.py -x --tb=short -p no:celery -p no:docker_tools -p no:randomly"
 )
+LIFECYCLE_TEST = MODEL_TEST.replace("broker/test_model.py", "lifecycle/test_lifecycle.py")
+DEFAULTS = {"MODEL_SEEDS": MODEL_SEEDS, "LIFECYCLE_SEQUENCES": "700", "LIFECYCLE_NO_SHRINK": "1"}
 #: Only a failed assertion or a violated guarantee counts. A syntax error or a timeout does not.
 FINDING = re.compile(
     r"^(?:E +AssertionError: |E +(?=assert )|  (?=G\d|\w+ step:|cancel:))(.+)", re.MULTILINE
@@ -28,6 +30,8 @@ FINDING = re.compile(
 
 def build_command(mutation: Mutation) -> list[str]:
     """Return the module and the arguments of a mutation's detector."""
+    if mutation in LIFECYCLE_MUTATIONS.values():
+        return LIFECYCLE_TEST.split()
     if mutation.is_reached is None:
         return MODEL_TEST.split()
     configs = filter(mutation.is_reached, map(draw_configuration, range(BLOCK_SIZE)))
@@ -45,7 +49,7 @@ def detect(mutation: Mutation, *, plant: bool) -> list[str]:
             target = Path(copy, "celery_strategies", mutation.path)
             target.write_text(mutation.apply(target.read_text()))
         command = [sys.executable, "-m", *build_command(mutation)]
-        env = {"MODEL_SEEDS": MODEL_SEEDS, **os.environ, "PYTHONPATH": copy}
+        env = {**DEFAULTS, **os.environ, "PYTHONPATH": copy}
         result = subprocess.run(
             command, cwd=copy, env=env, capture_output=True, text=True, check=False
         )

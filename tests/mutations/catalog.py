@@ -140,7 +140,9 @@ MUTATIONS = {
         "broker/lua/jobs/_jobs.lua",
         "call('ZREM', keys.by_tenant(job.queue), get_tenant_member(job))",
     ),
-    "revoke-marks-no-record": Mutation("broker/lua/jobs/revoke.lua", "jobs.save(job)"),
+    "cancelled-job-is-put-back": Mutation(
+        "broker/lua/subqueues/_cancelled_jobs.lua", "reservation.cancelled = true"
+    ),
     "sidecar-overlooks-outbox": Mutation("broker/store/queues.py", "if has_outbox:", "if False:"),
     "returned-job-loses-its-changes": Mutation(
         "broker/lua/subqueues/_subqueues.lua", " or jobs.has_changes(job)"
@@ -257,3 +259,62 @@ MUTATIONS = {
         lambda config: config.revoke and not config.time_limits,
     ),
 }
+
+#: Each of these breaks a rule of ``docs/operate/lifecycle.md``. The generated test in ``tests/lifecycle`` must notice.
+LIFECYCLE_MUTATIONS = {
+    "cancel-acts-on-the-id": Mutation(
+        "admin/jobs/cancel.py",
+        "results.append(is_cancelled)",
+        "results.append(is_cancelled); store.revoke([job.id])",
+    ),
+    "terminate-acts-on-the-id": Mutation(
+        "admin/jobs/cancel.py",
+        "broadcast(TERMINATE_COMMAND, arguments, destination=workers)",
+        "revoke([job.id for job in jobs], terminate=True)",
+    ),
+    "revoked-job-keeps-waiting": Mutation(
+        "broker/lua/subqueues/revoke.lua", "cancelled_jobs.end_waiting(job)", "jobs.save(job)"
+    ),
+    "cancelled-job-fails-when-it-raises": Mutation(
+        "execution/delivery.py", "self.is_cancelled or self.check_cancelled()", "self.is_cancelled"
+    ),
+    "cancelled-job-fails-with-its-worker": Mutation(
+        "broker/lua/finished/_failed_jobs.lua", "if job.cancelled then", "if false then"
+    ),
+    "cancelled-job-retries": Mutation(
+        "execution/overrides.py", "None if delivery.ends_as_cancelled else send()", "send()"
+    ),
+    "cancelled-chain-goes-on": Mutation(
+        "execution/delivery.py", "self._detached_workflow = detach_workflow(request)", "pass"
+    ),
+    "revoke-covers-later-jobs": Mutation(
+        "broker/lua/jobs/_revokes.lua",
+        " and sent_at < revoked_at and may_have_missed(queue, revoked_at)",
+    ),
+    "revoke-misses-later-steps": Mutation(
+        "broker/lua/jobs/_revokes.lua", "first_sent_at and is_first_attempt", "false"
+    ),
+    "worker-loads-stored-revokes": Mutation(
+        "worker/control.py",
+        "self._store.store_revokes(self.pool.app)",
+        "store = self.context.store; "
+        "state.revoked.update([member.decode() for member, _ in store.scan_items('ZSCAN', store.keys.revoked)])",
+    ),
+    "success-supersedes-nothing": Mutation(
+        "broker/lua/jobs/_reservations.lua", "superseded.mark_earlier(reservation)"
+    ),
+    "oldest-job-speaks-for-the-id": Mutation(
+        "admin/client.py", "job.sent_at or 0,", "-(job.sent_at or 0),"
+    ),
+    "ignored-job-succeeds": Mutation("execution/delivery.py", '"ignored"', '"succeeded"'),
+    "purge-deletes-scheduled-jobs": Mutation(
+        "publishing/hidden_jobs.py", "store.purge_due(", "store.purge("
+    ),
+    "deleted-queue-keeps-its-backlog": Mutation(
+        "publishing/hidden_jobs.py", "0 if if_empty else _purge(channel, queue)", "0"
+    ),
+    "skipped-jobs-go-unmentioned": Mutation(
+        "admin/jobs/operation.py", "elif decision is not None:", "elif False:"
+    ),
+}
+MUTATIONS |= LIFECYCLE_MUTATIONS

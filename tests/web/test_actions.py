@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import html
 import re
-from unittest.mock import Mock, call
+from unittest.mock import Mock
 
 import pytest
 
@@ -184,7 +184,7 @@ def test_a_cancel_offers_termination_where_the_pool_allows_it(
     client, app, send, fake_worker, monkeypatch
 ):
     monkeypatch.setattr(cancel, "TERMINATION_TIMEOUT", 0)
-    monkeypatch.setattr(app.control, "revoke", Mock())
+    monkeypatch.setattr(app.control, "broadcast", Mock())
     for name, pool in {"a": "threads", "b": "prefork"}.items():
         send(name, task_id=name)
         fake_worker(name, pool=pool).fetch()
@@ -193,11 +193,12 @@ def test_a_cancel_offers_termination_where_the_pool_allows_it(
     assert 'name="terminate"' not in client.get(in_threads).text
     assert 'name="terminate"' in client.get(in_prefork).text
     assert client.post(in_prefork).startswith("1 job cancelled 1 running job will stop at the next")
-    assert not app.control.revoke.called
+    assert not app.control.broadcast.called
     assert "not terminated: still running" in client.post(in_prefork, terminate="on")
-    assert app.control.revoke.mock_calls == [
-        call(["b"], terminate=True),
-        call(["b"], terminate=True, signal="SIGKILL"),
+    calls = app.control.broadcast.mock_calls
+    assert [(call.kwargs["destination"], call.args[1]["signal"]) for call in calls] == [
+        (["b"], None),
+        (["b"], "SIGKILL"),
     ]
 
 
@@ -223,3 +224,16 @@ def test_a_change_without_effect_says_so(client):
     assert "no effect until a worker runs with fair share" in client.post(
         "control?action=pause&tenant=acme"
     )
+
+
+def test_an_action_on_a_row_spares_another_tenants_job_with_the_same_id(client, app, send):
+    app.conf.strategies_fair_share = True
+    for tenant in ("acme", "bolt"):
+        send(tenant, task_id="row-1", tenant=tenant)
+    ticked = client.get("change-jobs?verb=cancel&scope=selected&id=row-1")
+    assert "several tenants have a job row-1" in ticked.text
+    assert client.post(find_action(client, "job?id=row-1&tenant=acme", "Cancel")).startswith(
+        "1 job cancelled"
+    )
+    [row] = client.read_rows("jobs")
+    assert "bolt" in row

@@ -253,7 +253,7 @@ def test_jobs_of_unknown_age_are_not_left_out_silently(client, redis):
 def test_a_job_that_will_not_run_says_so(client, app, store):
     app.tasks["work"].apply_async(("a",), task_id="revoked", countdown=7200)
     app.tasks["work"].apply_async(("b",), task_id="expired", expires=-1)
-    store.revoke(["revoked"])
+    store.revoke(["revoked"], [QueueSpec("jobs")])
     assert all("will not run" in row and "due" not in row for row in client.read_rows("jobs"))
     assert "is revoked, and will not run" in client.read("job?id=revoked")
     assert "has expired, and will not run" in client.read("job?id=expired")

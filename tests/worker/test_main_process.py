@@ -7,6 +7,7 @@ import time
 import pytest
 
 from celery_strategies.admin.connection import connect
+from celery_strategies.broker.models import QueueSpec
 from tests.support.waiting import wait_until
 
 #: A project with a custom bootstep that logs on a timer, like a liveness check.
@@ -42,26 +43,25 @@ def test_a_worker_that_starts_after_a_revoke_runs_no_revoked_job(
     assert log.read() == ["last"]
 
 
-def test_a_revoke_that_only_redis_knows_stops_a_job_until_it_expires(
+def test_a_revoke_that_only_redis_knows_stops_only_earlier_jobs(
     app, redis, clock, make_worker, log
 ):
     """The worker has missed the command, or Celery's memory has forgotten it."""
     worker = make_worker()
     revoked = app.send_task("work", ["revoked"])
     with connect(app) as store:
-        store.revoke([revoked.id])
-        store.revoke(["expired"])
+        store.revoke([revoked.id, "later"], [QueueSpec("jobs")])
     clock.advance(10)
-    app.send_task("work", ["expired"], task_id="expired")
+    app.send_task("work", ["later"], task_id="later")
     worker.drain()
-    assert log.read() == ["expired"]
+    assert log.read() == ["later"]
 
 
 @pytest.mark.parametrize("has_record", [True, False])
 def test_a_revoked_job_does_not_run_after_days_of_waiting(
     app, clock, send, make_worker, log, has_record
 ):
-    send("revoked", task_id="revoked", countdown=3 * 86_400, sent_at=time.time())
+    send("revoked", task_id="revoked", countdown=3 * 86_400, sent_at=time.time() - 1)
     send("other", countdown=3 * 86_400)
     if has_record:
         make_worker().drain()

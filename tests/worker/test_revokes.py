@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
+import time
 from unittest.mock import Mock
 
 import pytest
-from celery import Celery, group, signals
+from celery import Celery, chord, group, signals
 from kombu.exceptions import OperationalError
 
-from celery_strategies import setup
+from celery_strategies import Client, setup
 from celery_strategies.broker.store import Store
 from tests.support.records import get_records
 
@@ -45,7 +46,9 @@ def test_a_job_that_is_revoked_while_no_worker_runs_never_runs(
     assert log.read() == ["other"]
 
 
-def test_a_revoke_outlasts_the_eta_in_a_queue_that_only_workers_know(app, redis, send, make_worker):
+def test_a_revoke_ends_a_scheduled_job_in_a_queue_that_only_workers_know(
+    app, redis, send, make_worker
+):
     worker = make_worker("reports")
     send("later", "reports", task_id="later", countdown=86_400)
     worker.drain()
@@ -53,7 +56,7 @@ def test_a_revoke_outlasts_the_eta_in_a_queue_that_only_workers_know(app, redis,
     with Celery(broker=redis.url, set_as_current=False) as other:
         setup(other)
         other.control.revoke("later")
-    assert [each.fields["revoked"] for each in get_records(redis, "scheduled")] == [True]
+    assert [record.id for record in get_records(redis, "cancelled")] == ["later"]
 
 
 def test_a_revoke_is_stored_on_a_full_redis(app, redis, get_revoked):
@@ -171,3 +174,57 @@ def test_the_worker_sends_task_revoked_for_a_job_that_stops_at_a_checkpoint(
     command("jobs cancel a --force")
     assert log.wait(2) == ["attentive", "revoked a"]
     receiver.assert_not_called()
+
+
+@pytest.mark.parametrize("skew", [-3600, 3600, None], ids=["slow", "fast", "no time"])
+def test_a_revoke_covers_earlier_jobs_and_no_later_ones_whatever_the_producers_clock(
+    app, redis, make_worker, log, skew
+):
+    def publish(name, task_id):
+        options = {} if skew is None else {"sent_at": time.time() + skew}
+        with Celery(broker=redis.url, set_as_current=False) as producer:
+            producer.send_task("work", [name], task_id=task_id, queue="jobs", **options)
+
+    publish("old a", "a")
+    app.control.revoke(["a", "b"])
+    publish("new a", "a")
+    publish("new b", "b")
+    assert [job.is_revoked for job in Client(app).list_jobs().jobs] == [True, False, False]
+    make_worker().drain()
+    assert log.read() == ["new a", "new b"]
+
+
+@pytest.mark.parametrize("has_tenants", [False, True])
+def test_deep_in_a_backlog_the_time_of_publication_decides(
+    app, send, make_worker, log, receiver, has_tenants
+):
+    app.conf.strategies_fair_share = has_tenants
+    send("old", task_id="a")
+    send("x " * 101)
+    app.control.revoke("a")
+    send("new", task_id="a")
+    assert [job.is_revoked for job in Client(app).list_jobs(limit=None).jobs] == [True] + [
+        False
+    ] * 102
+    make_worker().drain()
+    assert log.read() == ["x"] * 101 + ["new"]
+    receiver.assert_called_once_with("a")
+
+
+def test_an_id_that_a_worker_learns_from_another_cancels_nothing_in_redis(
+    app, send, make_worker, get_revoked
+):
+    send("a", "other", task_id="a")
+    make_worker().control("hello", from_node="old@host", revoked=["a"])
+    assert get_revoked() == []
+    assert not Client(app).get_job("a").is_revoked
+
+
+def test_a_revoked_member_fails_its_chord_without_waiting_for_its_eta(app, make_worker):
+    add = app.tasks["add"]
+    body = chord([add.s(1, 1), add.s(2, 2).set(task_id="a", countdown=3600)])(add.s(1))
+    worker = make_worker()
+    worker.drain()
+    app.control.revoke("a")
+    worker.drain()
+    assert body.state == "FAILURE"

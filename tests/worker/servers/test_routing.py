@@ -92,17 +92,17 @@ def test_bindings_are_restored_after_redis_loses_its_data(
 
 
 @pytest.mark.slow
-def test_a_green_worker_restores_its_revokes_after_redis_loses_its_data(
-    app, start_redis, start_worker
+def test_a_green_worker_remembers_its_revokes_after_redis_loses_its_data(
+    app, start_redis, start_worker, send, log
 ):
     server = start_redis(keep=False)
     app.conf.broker_url = server.url
     start_worker(pool="gevent")
     assert app.control.revoke("revoked", reply=True, limit=1, timeout=20)
     server.restart()
-    wait_until(
-        lambda: server.client.zscore("strategies:revoked", "revoked"), "the revoke is restored"
-    )
+    for name in ("revoked", "other"):
+        send(name, task_id=name)
+    assert log.wait(1) == ["other"]
 
 
 @pytest.mark.slow
@@ -126,7 +126,7 @@ def test_a_failed_restore_is_repeated_only_after_a_heartbeat(monkeypatch):
     consumer.pool.context.broker.servers = [Connection("redis://")]
     connect, worker = consumer.pool.context.broker.open_channel, consumer.pool.table.worker
     connect.side_effect, worker.heartbeat_at = TimeoutError, time.monotonic()
-    restorer = restore.StateRestorer(consumer, lambda: None)
+    restorer = restore.StateRestorer(consumer)
     for _ in range(3):
         restorer.run_if_needed()
     assert connect.call_count == 1

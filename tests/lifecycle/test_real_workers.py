@@ -1,0 +1,179 @@
+"""The parts of ``docs/operate/lifecycle.md`` that depend on the pool, and Celery's calls beside a stock worker."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from functools import partial
+
+import pytest
+
+from celery_strategies import Client, JobSelector, setup
+from tests.support.waiting import wait_until
+
+PROJECT = "tests.lifecycle.workers_project"
+POOLS = ("prefork", "threads", "solo", "gevent", "eventlet", "asyncio")
+
+
+@pytest.fixture
+def start(start_worker):
+    return partial(start_worker, project=PROJECT)
+
+
+@pytest.fixture
+def client(app):
+    with closing(Client(app)) as client:
+        yield client
+
+
+@pytest.fixture
+def gate(tmp_path):
+    """The jobs of ``held`` end when this file exists."""
+    return tmp_path / "gate"
+
+
+@pytest.fixture
+def held(app, gate):
+    def build(name, ending="return", pool="prefork", **options):
+        task = "held_async" if pool == "asyncio" else "held"
+        return app.signature(task, [name, str(gate), ending], **options)
+
+    return build
+
+
+def revoke(app, task_id, **options):
+    assert app.control.revoke(task_id, reply=True, limit=1, timeout=20, **options)
+
+
+def wait_for_state(app, task_id, state):
+    wait_until(lambda: app.backend.get_state(task_id) == state, f"{task_id} is {state}")
+
+
+@pytest.mark.parametrize(
+    ("pool", "ending"),
+    [(pool, ending) for pool in POOLS for ending in ("return", "raise", "retry", "replace")]
+    + [("prefork", "crash")],
+)
+def test_a_cancelled_job_starts_nothing_however_it_ends(
+    app, shared_worker, client, held, gate, send, log, pool, ending
+):
+    work = app.tasks["work"].si
+    first = held("a", ending, pool, link=[work("callback")], link_error=[work("errback")])
+    last = (first | work("step")).delay()
+    log.wait(1)
+    assert client.cancel(JobSelector(ids=[last.parent.id])).running == 1
+    gate.touch()
+    log.wait(2)
+    wait_for_state(app, last.id, "REVOKED")
+    send("next")
+    assert log.wait(3) == ["a", "a done" if ending == "return" else "a revoked", "next"]
+    assert last.parent.state == ("SUCCESS" if ending == "return" else "REVOKED")
+    wait_until(lambda: not client.list_jobs().jobs, "no job is kept")
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent", "asyncio"])
+def test_a_cancelled_job_that_meets_its_time_limit_ends_as_cancelled(
+    app, shared_worker, client, held, gate, log, pool
+):
+    job = held("a", pool=pool, time_limit=5).delay()
+    log.wait(1)
+    assert client.cancel(JobSelector(ids=[job.id])).running == 1
+    assert log.wait(2) == ["a", "a revoked"]
+    gate.touch()
+    assert job.state == "REVOKED"
+    wait_until(lambda: not client.list_jobs().jobs, "no job is kept")
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent", "eventlet", "asyncio"])
+def test_terminate_spares_the_other_jobs_with_the_same_id(
+    app, start, client, held, gate, log, pool
+):
+    app.conf.strategies_fair_share = True
+    start(pool=pool, slots=3)
+
+    def publish(tenant):
+        held(tenant, pool=pool, task_id="row-1", headers={"fair_key": tenant}).delay()
+
+    for count, tenant in enumerate(("bolt", "acme", "cobalt"), 1):
+        publish(tenant)
+        log.wait(count)
+    assert client.cancel(JobSelector(ids=["row-1"], tenant="acme"), terminate=True).terminated == 1
+    assert log.wait(4)[3:] == ["acme revoked"]
+    publish("acme")
+    log.wait(5)
+    gate.touch()
+    assert sorted(log.wait(8)[5:]) == ["acme done", "bolt done", "cobalt done"]
+
+
+def test_a_cancel_reaches_a_stock_worker_unless_that_would_hit_another_job(
+    app, start, client, held, log
+):
+    app.conf.strategies_fair_share = True
+    start(stock=True, slots=3)
+    for task_id, tenant in (("shared", "acme"), ("shared", "bolt"), ("own", "acme")):
+        app.tasks["late"].apply_async([task_id, 60], task_id=task_id, headers={"fair_key": tenant})
+    log.wait(3)
+    result = client.cancel(JobSelector(ids=["shared", "own"], tenant="acme"), terminate=True)
+    assert (result.changed, result.terminated, result.unchanged_ids) == (1, 1, ["shared"])
+    assert log.wait(4)[3:] == ["own revoked"]
+
+
+# The same steps on both kinds of worker
+
+
+def test_a_worker_remembers_a_revoked_id_until_it_restarts(app, start, stock, send, log):
+    setup(app)
+    worker = start(stock=stock)
+    revoke(app, "a")
+    send("first", task_id="a")
+    assert log.wait(1) == ["first revoked"]
+    worker.stop()
+    start(stock=stock)
+    send("second", task_id="a")
+    assert log.wait(2) == ["first revoked", "second"]
+
+
+def test_only_our_workers_learn_of_a_revoke_from_before_their_start(app, start, stock, send, log):
+    setup(app)
+    send("a", task_id="a")
+    app.control.revoke("a")
+    start(stock=stock)
+    assert log.wait(1) == ["a" if stock else "a revoked"]
+
+
+def test_a_revoke_stops_each_waiting_job_with_the_id(
+    app, shared_worker, stock, held, gate, send, log
+):
+    held("busy").delay()
+    log.wait(1)
+    send("a b", task_id="twice")
+    revoke(app, "twice")
+    gate.touch()
+    assert sorted(log.wait(4)) == ["a revoked", "b revoked", "busy", "busy done"]
+
+
+def test_terminate_ends_a_running_job(app, shared_worker, stock, held, log):
+    job = held("a").delay()
+    log.wait(1)
+    revoke(app, job.id, terminate=True)
+    assert log.wait(2) == ["a", "a revoked"]
+    assert job.state == "REVOKED"
+
+
+def test_only_on_stock_does_a_revoked_running_job_fail(app, shared_worker, stock, held, gate, log):
+    job = held("a", "raise").delay()
+    log.wait(1)
+    revoke(app, job.id)
+    gate.touch()
+    wait_for_state(app, job.id, "FAILURE" if stock else "REVOKED")
+    assert stock or log.wait(2) == ["a", "a revoked"]
+
+
+def test_only_on_stock_does_the_chain_of_a_revoked_running_job_go_on(
+    app, shared_worker, stock, held, gate, log
+):
+    last = (held("a") | app.tasks["add"].si(1, 1)).delay()
+    log.wait(1)
+    revoke(app, last.parent.id)
+    gate.touch()
+    wait_for_state(app, last.id, "SUCCESS" if stock else "REVOKED")
+    wait_for_state(app, last.parent.id, "SUCCESS")

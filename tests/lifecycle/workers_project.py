@@ -1,0 +1,45 @@
+"""Tasks for real workers, which wait until the test lets them end in some way."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from pathlib import Path
+
+from celery import signals
+
+from tests.support.project import app, write
+from tests.support.waiting import wait_until
+
+
+def end(task, name, ending):
+    match ending:
+        case "raise":
+            raise ValueError(name)
+        case "retry":
+            raise task.retry(countdown=0)
+        case "replace":
+            return task.replace(app.signature("work", ["replacement"]))
+        case "crash":
+            os.kill(os.getpid(), signal.SIGKILL)
+    return write(f"{name} done")
+
+
+@app.task(name="held", bind=True, ignore_result=False)
+def held(task, name, gate, ending="return"):
+    write(name)
+    wait_until(Path(gate).exists, timeout=60)
+    return end(task, name, ending)
+
+
+@app.task(name="held_async", bind=True, ignore_result=False)
+async def held_async(task, name, gate, ending="return"):
+    write(name)
+    await asyncio.to_thread(wait_until, Path(gate).exists, timeout=60)
+    return end(task, name, ending)
+
+
+@signals.task_revoked.connect
+def log_revoke(request, **_):
+    write(f"{request.args[0]} revoked")
