@@ -479,10 +479,9 @@ class Client:
         def move(job: Job) -> Edit | str:
             if not self.store.partitions.get(job.partition).is_mapped(to):
                 return f"in another partition than {to}"
-            if job.is_revoked:
-                return "revoked"
             priority = steps[max(0, bisect_right(steps, job.priority or 0) - 1)]
-            return Edit(job.stored, rewrite_message(job.stored.raw, queue=to), to, priority)
+            message = rewrite_message(job.stored.raw, queue=to, is_revoked=job.is_revoked)
+            return Edit(job.stored, message, to, priority)
 
         return operation.run(move, dry_run, on_progress, applies_to_all=not self.store.partition)
 

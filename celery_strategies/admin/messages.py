@@ -16,6 +16,7 @@ from celery_strategies.broker.constants import (
     FIRST_SENT_AT_PROPERTY,
     LAST_ERROR_PROPERTY,
     OPERATOR_RETRIES_PROPERTY,
+    REVOKED_FIELD,
     SENT_AT_HEADER,
     SENT_AT_PROPERTY,
     SEQUENCE_HEADER,
@@ -112,6 +113,7 @@ def rewrite_message(
     clear_eta: bool = False,
     clear_checkpoint: bool = False,
     has_failed: bool = False,
+    is_revoked: bool = False,
 ) -> bytes:
     """Return a message with a changed envelope. A message that is not a Kombu envelope is returned as it is.
 
@@ -122,6 +124,7 @@ def rewrite_message(
         clear_eta: Whether to remove the ETA from the headers.
         clear_checkpoint: Whether to remove the state and the progress that the job has saved.
         has_failed: Whether the job is retried after a failure. Like a moved job, it then loses its position.
+        is_revoked: Whether to note in the message that it is revoked, wherever it goes.
     """
     try:
         envelope = json.loads(raw)  # Not Kombu's decoder, so that typed values stay as they are.
@@ -134,6 +137,8 @@ def rewrite_message(
             properties[SENT_AT_PROPERTY] = round(sent_at, 3)
             properties.pop(DUE_AT_PROPERTY, None)
             properties.pop(BACKOFF_SINCE_PROPERTY, None)
+        if is_revoked:
+            envelope[REVOKED_FIELD] = True
         if clear_checkpoint:
             properties.pop(CHECKPOINT_PROPERTY, None)
         if has_failed:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from celery import Celery, signals, states
@@ -31,14 +31,24 @@ def find_steps(*signatures: object) -> Iterator[dict[str, Any]]:
                 yield options
 
 
+def _find_last_steps(chain: Iterable[Any]) -> Iterator[dict[str, Any]]:
+    """Yield the options of the steps of a chain for which a chord around that chain waits."""
+    for step in chain:
+        options = step.get("options") or {}
+        if step.get("subtask_type") == "chord":
+            yield from _find_last_steps([step["kwargs"]["body"]])
+        elif step.get("subtask_type"):
+            yield from _find_last_steps(step["kwargs"].get("tasks", ()))
+        elif options.get("chord"):
+            yield options
+
+
 def end_later_steps(backend: Any, request: Any) -> None:
     """Store ``REVOKED`` for the rest of a job's chain and for its callbacks, which Celery would leave pending."""
     error = TaskRevokedError(CancelReason.CANCELLED.value)
-    for step in request.chain or ():
-        options = step.get("options") or {}
-        if options.get("chord"):  # The chain is a member of a chord, which waits for this step.
-            member = Context(options, id=options.get("task_id"), group=options.get("group_id"))
-            backend.mark_as_revoked(member.id, str(error), request=member)
+    for options in _find_last_steps(request.chain or ()):
+        member = Context(options, id=options.get("task_id"), group=options.get("group_id"))
+        backend.mark_as_revoked(member.id, str(error), request=member)
     for options in find_steps(request.chain, request.callbacks):
         backend.store_result(options["task_id"], error, states.REVOKED, request=Context(options))
 

@@ -48,6 +48,7 @@ from celery_strategies.broker.scripts import load_library, load_script
 from celery_strategies.broker.store import base
 from celery_strategies.broker.store import queues as queue_operations
 from celery_strategies.broker.store import reservations as reservation_operations
+from celery_strategies.broker.store import workers as worker_operations
 from celery_strategies.settings import ALL_TENANTS, LimitRule
 from celery_strategies.strategies import STRATEGIES
 from celery_strategies.unique import store as unique_operations
@@ -108,7 +109,13 @@ def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
     monkeypatch.setattr(
         base, "load_library", lambda names: use_simulated_clock(load_library(names))
     )
-    for module in (operator_store, queue_operations, reservation_operations, unique_operations):
+    for module in (
+        operator_store,
+        queue_operations,
+        reservation_operations,
+        unique_operations,
+        worker_operations,
+    ):
         monkeypatch.setattr(module, "time", store)
     for name in ("EDIT_BATCH_SIZE", "ADOPT_BATCH_SIZE"):  # So that a few jobs take several calls.
         monkeypatch.setattr(editing, name, 2)

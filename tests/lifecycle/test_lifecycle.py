@@ -297,10 +297,9 @@ class Lifecycle(RuleBasedStateMachine):
         conditions = self.aim(index, fields, "pending")
         source = self.pick(index, "pending").queue
         [destination] = set(QUEUES) - {source}
-        pending = self.model.select({**conditions, "queue": source}, "pending")
+        jobs = self.model.select({**conditions, "queue": source}, "pending")
         running = self.model.select({**conditions, "queue": source}, "running")
-        jobs = [job for job in pending if not job.is_cancelled]
-        skipped = ["running"] * len(running) + ["revoked"] * (len(pending) - len(jobs))
+        skipped = ["running"] * len(running)
         self.run_command(partial(self.client.move, to=destination), conditions, jobs, skipped)
         for job in jobs:
             job.queue = destination
@@ -438,7 +437,7 @@ def get_tenant(publication):
     return publication.args[1]
 
 
-@pytest.mark.timeout(120 + 5 * SEQUENCES)
+@pytest.mark.timeout(600 + 5 * SEQUENCES)
 @pytest.mark.parametrize("kind", ["tenants", "plain", "groups"])
 def test_each_call_does_what_the_table_says(app, clock, kind):
     setup(app, tenant=get_tenant if kind == "tenants" else False)

@@ -126,7 +126,7 @@ def test_a_worker_remembers_a_revoked_id_until_it_restarts(app, start, stock, se
     revoke(app, "a")
     send("first", task_id="a")
     assert log.wait(1) == ["first revoked"]
-    worker.stop()
+    worker.end()
     start(stock=stock)
     send("second", task_id="a")
     assert log.wait(2) == ["first revoked", "second"]

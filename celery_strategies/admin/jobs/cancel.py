@@ -111,6 +111,7 @@ class Cancellation(Operation):
                     self._apply(self._plan(self.search.iter_running()))
                 if not self._must_search_again:
                     break
+                self.search.forget_queues()  # An operator may have moved the job to a new one.
         finally:
             self._reporter.close()
 

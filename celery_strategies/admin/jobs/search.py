@@ -102,6 +102,12 @@ class Search:
         max_keys = MAX_KEYS_FOR_IDS if self.selector.ids else MAX_SCANNED_KEYS
         return self._find_queues(math.inf if self._thorough else max_keys)
 
+    def forget_queues(self) -> None:
+        """Make the next search look up the queues again."""
+        vars(self).pop("queues", None)
+        for part in self.parts:
+            vars(part).pop("options", None)
+
     def _find_queues(self, max_keys: float) -> list[str]:
         """Return the queues to search. Those that only producers know are missing in a database with more keys."""
         names = {self.selector.queue or ""}
