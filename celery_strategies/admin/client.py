@@ -25,7 +25,12 @@ from celery_strategies.admin.collect import (
     require_queue,
 )
 from celery_strategies.admin.connection import describe_errors, import_task_names, open_broker
-from celery_strategies.admin.explain import Explanation, explain_job, explain_outcome
+from celery_strategies.admin.explain import (
+    Explanation,
+    JobNotFoundError,
+    explain_job,
+    explain_outcome,
+)
 from celery_strategies.admin.formatting import format_pause
 from celery_strategies.admin.jobs.cancel import Cancellation
 from celery_strategies.admin.jobs.custom_states import add_custom_states
@@ -46,9 +51,14 @@ from celery_strategies.admin.models import (
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.rollback import await_heartbeats, roll_back_queue, validate_rollback
 from celery_strategies.admin.snapshot import UNFINISHED_STATES, UNSTARTED_STATES, JobState, Snapshot
-from celery_strategies.admin.targets import check_tenant, find_stores
+from celery_strategies.admin.targets import (
+    check_resumed,
+    check_tenant,
+    find_stores,
+    reject_wildcard,
+)
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
-from celery_strategies.broker.models import Backlog, Retention, is_broadcast_queue
+from celery_strategies.broker.models import Backlog, is_broadcast_queue
 from celery_strategies.broker.models.ids import Target, parse_name
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
@@ -58,11 +68,12 @@ from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.errors import StrategiesError, truncate_line
 from celery_strategies.partitions import PartitionStore
-from celery_strategies.publishing.overrides import Override
 from celery_strategies.settings import ALL_TENANTS, read_settings, validate_name
 from celery_strategies.stats.buckets import Resolution
 from celery_strategies.stats.models import UsageByTenant
 from celery_strategies.stats.store import get_usage
+from celery_strategies.utils import is_number
+from celery_strategies.worker.limit_overrides import Override
 
 Name: TypeAlias = str | int | UUID
 Method = TypeVar("Method", bound=Callable[..., object])
@@ -113,6 +124,8 @@ class Client:
     """
 
     def __init__(self, app: Celery, actor: Actor | None = None) -> None:
+        if not isinstance(actor, Actor | None):
+            raise TypeError(f"actor = {actor!r}: must be an Actor from celery_strategies.admin")
         self.app, self.actor = app, actor or Actor.for_current_user()
         #: By process id, because a child must not use its parent's connection.
         self._stores: dict[int, PartitionStore] = {}
@@ -286,7 +299,14 @@ class Client:
             if job.queue not in snapshot.queues:
                 snapshot = collect_snapshot(self.app, self.store, thorough=True)
             return replace(explain_job(self.store, snapshot, job), job=job)
-        return explain_outcome(self.app, task_id)
+        try:
+            return explain_outcome(self.app, task_id)
+        except JobNotFoundError as error:
+            if queue:
+                raise JobNotFoundError(
+                    f"{error}. Or it is in another queue: only {queue} was searched"
+                ) from None
+            raise
 
     @_connected
     def list_jobs(
@@ -533,7 +553,9 @@ class Client:
         """
         target, until_ms = Target.parse(names), queries.get_pause_end(self.store, seconds)
         self.store.partitions.record()  # For resume(), in case the mapping changes.
-        for store in (stores := find_stores(self.app, self.store, target)):
+        stores = find_stores(self.app, self.store, target)
+        reject_wildcard(stores, target)
+        for store in stores:
             store.pause(target.pause_id, until_ms)
         self._audit("pause", **target._asdict(), seconds=seconds)
         return Change(
@@ -566,7 +588,7 @@ class Client:
         result = "resumed" if queue in paused else "was not paused"
         if not queue and (remaining := sorted(filter(None, paused))):
             result += f", but has a separate pause in {', '.join(remaining)}"
-        return Change(f"{target.describe()} {result}")
+        return Change(f"{target.describe()} {result}", check_resumed(self.app, stores, target, now))
 
     @_connected
     def set_limit(
@@ -616,34 +638,52 @@ class Client:
         queue, tenant, _ = target = Target.parse(names)
         if not (queue and tenant):
             raise ValueError("only a tenant has a weight: specify the tenant and its queue")
-        if weight is not None and not MIN_WEIGHT <= weight <= MAX_WEIGHT:
+        if weight is not None and not (is_number(weight) and MIN_WEIGHT <= weight <= MAX_WEIGHT):
             raise ValueError(
                 f"the weight must be a number from {MIN_WEIGHT:f} to {MAX_WEIGHT:.0f}. To stop a tenant, use `pause`"
             )
-        for store in (stores := find_stores(self.app, self.store, target)):
+        stores = find_stores(self.app, self.store, target)
+        if weight is not None:
+            reject_wildcard(stores, target)
+        for store in stores:
             store.set_weight(queue, tenant, weight)
         self._audit("set weight", **target._asdict(), weight=weight, reset=weight is None or None)
         result = "its default weight" if weight is None else f"weight {weight:g}"
         return Change(f"{target.describe()} has {result}", check_tenant(stores, target))
 
     @_connected
-    def set_retention(self, retention: Retention) -> None:
-        """Change how many failed jobs are kept, and drop the surplus now.
+    def set_retention(
+        self,
+        *,
+        max_jobs: int | EllipsisType = ...,
+        max_bytes: int | EllipsisType | None = ...,
+        max_age: int | EllipsisType = ...,
+    ) -> None:
+        """Change how many failed jobs are kept, and drop the surplus now. The limits that you leave out stay.
 
         Args:
-            retention: The new limits.
+            max_jobs: The number of jobs in each queue. 0 keeps none.
+            max_bytes: The memory for the jobs of all queues. None lets it follow `maxmemory`.
+            max_age: Seconds since a job has failed.
 
         Raises:
             ValueError: A limit is not an integer from 0 to 10**15.
         """
-        for name, value in retention._asdict().items():
+        limits = {"max_jobs": max_jobs, "max_bytes": max_bytes, "max_age": max_age}
+        changes: dict[str, Any] = {
+            name: value for name, value in limits.items() if value is not ...
+        }
+        if not changes:
+            raise ValueError("specify a limit to change: max_jobs, max_bytes or max_age")
+        for name, value in changes.items():
             if name == "max_bytes" and value is None:
                 continue
             if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= 10**15:
                 raise ValueError(f"{name} = {value!r}: must be an integer from 0 to 10**15")
-        queues = self.get_snapshot().queues
+        snapshot = self.get_snapshot()
+        retention = snapshot.retention._replace(**changes)
         for store in self.store.partitions.get_all():
-            store.set_retention(retention, queues)
+            store.set_retention(retention, snapshot.queues)
         self._audit("set retention", **retention._asdict())
 
     @_connected

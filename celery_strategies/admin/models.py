@@ -182,6 +182,8 @@ class JobSelector:
             elif isinstance(value, str) == (name in ("states", "ids")):
                 kind = "a list" if name in ("states", "ids") else "a string"
                 raise ValueError(f"{name} = {value!r}: must be {kind}")
+        if self.older_than and self.newer_than is not None and self.older_than >= self.newer_than:
+            raise ValueError("no job can match: older_than must be less than newer_than")
         if self.states is not None:
             object.__setattr__(self, "states", frozenset(map(JobState, self.states)))
         if self.ids is not None:
@@ -377,7 +379,8 @@ class Change:
 
     Attributes:
         description: Such as `queue reports is paused indefinitely`.
-        warning: Set if the tenant has no jobs, since its name may be mistyped.
+        warning: Set if the tenant has no jobs, since its name may be mistyped. After a resume, it names the
+            pauses and back-offs that still hold jobs back.
     """
 
     description: str

@@ -9,15 +9,17 @@ from celery import Celery
 
 from celery_strategies.admin.collect import collect_snapshot, get_own_priorities, require_queue
 from celery_strategies.admin.connection import import_task_names
+from celery_strategies.admin.formatting import build_command
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.models import LimitId, QueueSpec
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import queries
+from celery_strategies.broker.operations.limits import get_limits, get_overrides
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.partitions import PartitionStore
 from celery_strategies.publishing.limits import get_limit_names, matches_limit_name
-from celery_strategies.settings import ALL_TENANTS, load_settings
+from celery_strategies.settings import ALL_TENANTS, load_settings, read_settings
 
 
 def find_stores(
@@ -63,6 +65,36 @@ def check_tenant(stores: list[PartitionStore], target: Target) -> str | None:
     matches = get_close_matches(tenant, filter(None, known - {tenant}), n=1)
     hint = f"; did you mean {matches[0]}?" if matches else ""
     return f"{tenant} has no queued or running jobs in {target.queue or 'any queue'}{hint}"
+
+
+def reject_wildcard(stores: list[PartitionStore], target: Target) -> None:
+    """Raise ValueError for the tenant ``*``, unless a tenant of that name has jobs."""
+    if target.tenant == ALL_TENANTS and check_tenant(stores, target):
+        raise ValueError("'*' stands for all tenants only in a limit. Name one tenant")
+
+
+def check_resumed(
+    app: Celery, stores: list[PartitionStore], target: Target, now: float
+) -> str | None:
+    """Return a warning if a paused queue or a back-off still holds back the jobs of a resumed tenant or task."""
+    notes = set[str]()
+    for store in stores:
+        if target.tenant:
+            notes.update(
+                f"queue {limit.id.queue} is still paused"
+                for limit in get_overrides(store, now).values()
+                if limit.id.scope == "queue"
+                and limit.paused_until
+                and target.queue in (None, limit.id.queue)
+            )
+        elif target.task and target.task in app.tasks:
+            names = get_limit_names(app.tasks[target.task], read_settings(app.conf)[0].limits)
+            notes.update(
+                f"its limit is still backing off: `{build_command('limit', task=limit.id.name)} --reset` ends that"
+                for limit in get_limits(store, list(map(LimitId.for_task, names)), now).values()
+                if limit.backoff_until
+            )
+    return "; ".join(sorted(notes)) or None
 
 
 def _find_tenant_queues(

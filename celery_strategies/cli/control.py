@@ -157,7 +157,7 @@ def retention(client: Client, auto_size: bool, force: bool, as_json: bool, **val
                 abort=True,
             )
         with show_progress("Dropping failed jobs"):
-            client.set_retention(snapshot.retention._replace(**changes))
+            client.set_retention(**changes)
         snapshot = client.get_snapshot()
     limits, budget, queues = snapshot.retention, snapshot.failed_budget, snapshot.queues.values()
     dropped = {queue.name: queue.failed_dropped for queue in queues if queue.failed_dropped}

@@ -36,6 +36,7 @@ from celery_strategies.cli.options import (
     max_rows_option,
     pass_client,
     queue_option,
+    single_option,
     target_options,
 )
 from celery_strategies.cli.output import (
@@ -61,23 +62,23 @@ selector_options = combine(
         multiple=True,
         help="Only jobs in this state. Can be repeated.",
     ),
-    click.option(
+    single_option(
         "--root-id", metavar="ID", help="Only jobs of the workflow that began with this job."
     ),
-    click.option(
+    single_option(
         "--arguments",
         metavar="WORDS",
         help="Only jobs with all of these whole words in their arguments or their task's name.",
     ),
-    click.option(
+    single_option(
         "--error", metavar="CLASS", help="Only jobs that have failed with this exception."
     ),
-    click.option("--reason", metavar="TEXT", help="Only failed jobs whose reason has this text."),
-    click.option(
+    single_option("--reason", metavar="TEXT", help="Only failed jobs whose reason has this text."),
+    single_option(
         "--worker", metavar="NAME", help="Only jobs that run or have ended on this worker."
     ),
-    click.option("--older-than", type=Duration(), help=f"At least {AGE_HELP}"),
-    click.option(
+    single_option("--older-than", type=Duration(), help=f"At least {AGE_HELP}"),
+    single_option(
         "--newer-than",
         type=Duration(),
         help="Only jobs younger than this, measured as for --older-than.",

@@ -68,9 +68,20 @@ def format_example(arguments: str) -> str:
     return f"\b\nExample: celery -A proj strategies {arguments}"
 
 
-queue_option = click.option("-Q", "--queue", metavar="NAME", help="Only this queue.")
-tenant_option = click.option("--tenant", metavar="NAME", help="Only this tenant or group.")
-task_option = click.option("--task", metavar="NAME", help="Only this task.")
+def single_option(*names: str, **attributes: Any) -> Callable[[Any], Any]:
+    """Return an option that must not be repeated. Click would ignore all values but the last."""
+
+    def take_one(_: click.Context, __: click.Parameter, values: tuple[object, ...]) -> object:
+        if len(set(values)) > 1:
+            raise click.BadParameter("it takes one value. Run the command once for each")
+        return values[0] if values else None
+
+    return click.option(*names, multiple=True, callback=take_one, **attributes)
+
+
+queue_option = single_option("-Q", "--queue", metavar="NAME", help="Only this queue.")
+tenant_option = single_option("--tenant", metavar="NAME", help="Only this tenant or group.")
+task_option = single_option("--task", metavar="NAME", help="Only this task.")
 target_options = combine(queue_option, tenant_option, task_option)
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 max_rows_option = click.option(

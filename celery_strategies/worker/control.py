@@ -36,9 +36,10 @@ from celery_strategies.ipc.control_log import (
     UpdateTask,
 )
 from celery_strategies.partitions import PartitionStore, open_partitions
-from celery_strategies.publishing.limits import get_rate_limit
-from celery_strategies.publishing.overrides import PARTS, Override
+from celery_strategies.publishing.limits import find_declared_rule, get_rate_limit
+from celery_strategies.settings import ALL_TENANTS, read_settings
 from celery_strategies.upstream.worker import REVOKE_RETENTION
+from celery_strategies.worker.limit_overrides import PARTS, Override
 from celery_strategies.worker.pools.base import SlotHandle, SlotPool, is_revoking
 
 logger = get_logger(__name__)
@@ -103,17 +104,25 @@ class ControlStore:
             answers.append(override.describe(store))
 
         reply = self._change(override.target, "limit", apply)
-        return ok(answers[0]) if "ok" in reply else reply
+        return (
+            {**ok(answers[0]), **_check_names(app, override.target, is_limit=True)}
+            if "ok" in reply
+            else reply
+        )
 
-    def pause(self, _: Celery, /, seconds: object = None, **names: object) -> Mapping[str, object]:
+    def pause(
+        self, app: Celery, /, seconds: object = None, **names: object
+    ) -> Mapping[str, object]:
         """Pause a target, for some seconds or until it is resumed."""
         target, until_ms = Target.parse(names), get_pause_end(self.partitions.own, seconds)
-        return self._change(target, "pause", lambda each: each.pause(target.pause_id, until_ms))
+        reply = self._change(target, "pause", lambda each: each.pause(target.pause_id, until_ms))
+        return {**reply, **_check_names(app, target)}
 
-    def resume(self, _: Celery, /, **names: object) -> Mapping[str, object]:
+    def resume(self, app: Celery, /, **names: object) -> Mapping[str, object]:
         """End the pause of a target."""
         target = Target.parse(names)
-        return self._change(target, "pause", lambda each: each.resume(target.pause_id))
+        reply = self._change(target, "pause", lambda each: each.resume(target.pause_id))
+        return {**reply, **_check_names(app, target)}
 
     def _change(
         self, target: Target, subject: str, apply: Callable[[PartitionStore], None]
@@ -143,6 +152,20 @@ class ControlStore:
         if errors:
             return {**nok("; ".join(errors)), PARTIAL_RESULT: sorted(filter(None, changed))}
         return ok(f"the {subject} has changed")
+
+
+def _check_names(app: Celery, target: Target, *, is_limit: bool = False) -> dict[str, str]:
+    """Return a reply's ``warning`` for a name that may be mistyped. That is no error, as other workers may know it."""
+    if target.tenant == ALL_TENANTS and not is_limit:
+        return {"warning": "'*' stands for all tenants only in a limit"}
+    if target.queue and target.queue not in app.amqp.queues:
+        return {"warning": f"this worker does not know the queue {target.queue}"}
+    if target.task and is_limit:
+        if not find_declared_rule(app, read_settings(app.conf)[0].limits, target.task):
+            return {"warning": f"no task of this worker declares the limit {target.task}"}
+    elif target.task and target.task not in app.tasks:
+        return {"warning": f"this worker does not know the task {target.task}"}
+    return {}
 
 
 @lru_cache(maxsize=1)

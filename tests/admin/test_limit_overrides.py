@@ -179,3 +179,14 @@ def test_an_override_that_cannot_apply_changes_nothing(app, command, arguments, 
 def test_an_override_for_each_tenant_is_listed_without_any_jobs(command):
     command("limit --tenant * --to 2")
     assert "each tenant in all queues" in command("limits")
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"), [("task", "work"), ("queue", "jobs"), ("tenant", "acme")]
+)
+def test_lowering_a_used_burst_starts_no_job(app, make_worker, count_starts, command, kind, name):
+    app.conf.strategies_limits = {f"{kind}s": {name: {"rate": "1/h", "burst": 3}}}
+    worker = make_worker(slots=6)
+    assert count_starts(worker) == 3
+    command(f"limit --{kind} {name} --burst 2")
+    assert count_starts(worker) == 3

@@ -35,7 +35,7 @@ def test_a_list_counts_the_jobs_that_meet_the_other_conditions(documents, comman
     page = json.loads(command("jobs list --arguments 4711 --json"))
     assert len(page["jobs"]) == 1
     assert page["left_out"] == LEFT_OUT
-    for other in ("--task other", "--older-than 1h"):
+    for other in ("--task other", "--tenant other"):
         assert "Left out" not in command(f"jobs list --arguments 4711 {other}")
 
 

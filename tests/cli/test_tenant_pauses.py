@@ -135,4 +135,4 @@ def test_a_tenant_can_also_be_limited_in_all_queues(app, clock, make_worker, com
 def test_a_star_stands_for_all_tenants_only_in_a_limit(worker, command):
     assert "Note" not in command("limit --tenant * --to 2")
     for line in ("pause --tenant *", "weight --queue jobs --tenant * --to 2"):
-        assert "Note: * has no queued or running jobs" in command(line)
+        assert "stands for all tenants only in a limit" in command(line, exit_code=2)

@@ -9,7 +9,7 @@ from typing import Any
 
 from flask import Blueprint, Response, request
 
-from celery_strategies.admin import Change, Client, Retention, Target
+from celery_strategies.admin import Change, Client, Target
 from celery_strategies.admin.formatting import parse_duration
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.web.context import get_dashboard
@@ -97,5 +97,9 @@ def _apply(client: Client, action: str, target: dict[str, Any]) -> Change:
     max_jobs = parse_integer("jobs", _get_field("max_jobs"))
     max_bytes = parse_integer("bytes", text) if (text := _get_field("max_bytes")) else None
     max_age = int(parse_duration(_get_field("max_age")))
-    client.set_retention(Retention(max_jobs=max_jobs, max_bytes=max_bytes, max_age=max_age))
+    limits: dict[str, Any] = {"max_jobs": max_jobs, "max_bytes": max_bytes, "max_age": max_age}
+    # Another operator may have changed the other fields since the page was loaded.
+    client.set_retention(
+        **{name: limits[name] for name in limits if _get_field(name) != request.args.get(name)}
+    )
     return Change("The retention of failed jobs is changed")

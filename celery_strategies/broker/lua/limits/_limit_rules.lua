@@ -29,7 +29,7 @@ local function note_change(limit_id, needed_ms)
   end
 end
 
--- Store the rule that the code gives a task limit, which has any of the RULE_FIELDS. An override is stored beside it: see
+-- Store the rule that the code gives a task limit, which has any of the RULE_FIELDS. An override is separate: see
 -- _precedence.lua. If more than BOOKKEEPING changes, refreshes the expiry and marks the limit as changed.
 function limit_rules.declare(limit_id, rule)
   local key = keys.limit(limit_id)

@@ -29,7 +29,7 @@ function precedence.inherit(rule, other, source)
   rule.burst = rule.burst or other.burst
 end
 
--- Return the rule that a slot has stored in a task limit's hash, from the values of its fields, or nil if there is none.
+-- Return the rule that a slot has stored in a task limit's hash, from the values of its fields, or else nil.
 function precedence.parse_declared(concurrency, interval_ms, burst, workers)
   if concurrency or interval_ms then
     return {

@@ -32,6 +32,14 @@ local function update(previous)
   return next(override) and override
 end
 
+-- Turn the used part of the previous burst into a debt. Under a smaller burst, limits.get_state() would take it for a
+-- step of the clock, and allow a new burst at once.
+local function keep_used_burst(options)
+  local key = keys.limit(limit_id)
+  local debt = math.max(tonumber(call('HGET', key, 'debt')) or 0, precedence.read(limit_id, options or {}).burst or 1)
+  call('HSET', key, 'debt', debt)
+end
+
 local scope, queue = ids.parse_limit(limit_id)
 local options = queue and queues.enable_limits(queue)
 if scope == 'tenants' and not queue then
@@ -44,11 +52,18 @@ elseif scope == 'tenants' then
   queues.save_options(queue, options)
 else
   local key = keys.limit(limit_id)
+  local named = is_reset and {} or cjson.decode(ARGV[3])
+  if named.burst then
+    keep_used_burst(options)
+    for _, name in ipairs(scope == 'overall' and call('HKEYS', keys.queues) or {}) do
+      keep_used_burst(queues.get_options(name))
+    end
+  end
   limit_rules.drop_if_orphaned(limit_id)
   limit_rules.override(limit_id, update(commands.decode(call('HGET', key, 'override'), key)))
   if is_reset then
     limit_rules.end_delays(limit_id)
-  elseif cjson.decode(ARGV[3]).interval_ms then
+  elseif named.interval_ms then
     call('HDEL', key, 'debt') -- It was counted in units of the previous rate.
   end
 end
