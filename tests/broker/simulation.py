@@ -248,7 +248,7 @@ class Simulation:
 
         self.read_head_starts(job)
         self.plans.read()
-        self._excuse_passed_jobs(job, plans)
+        self._excuse_passed_jobs(worker, job, plans)
         queues = model.order_queues(
             worker.strategy,
             worker.served,
@@ -387,15 +387,18 @@ class Simulation:
                     if not fetched or _get_subqueue(job) != _get_subqueue(fetched)
                 }
 
-    def _excuse_passed_jobs(self, fetched: Job | None, plans: dict[str, LimitRule]) -> None:
-        """Note the jobs that a fetch may have passed before it found a new plan."""
+    def _excuse_passed_jobs(self, worker: Worker, fetched: Job | None, plans: dict[str, LimitRule]) -> None:
+        """Note the jobs that a fetch may have passed before it found a new plan.
+
+        It sorts new messages queue by queue, and with ``priority_across_queues`` also priority by priority.
+        """
         model = self.model
         for job in model.select(State.QUEUED):
             if not job.tenant or (fetched and _get_subqueue(job) == _get_subqueue(fetched)):
                 continue
             has_new_plan = plans.get(job.tenant) != model.plans.get(job.tenant)
             has_new_plan |= job.tenant in self.plans.unsettled
-            if has_new_plan and len(self.queues) > 1:
+            if has_new_plan and (len(self.queues) > 1 or worker.priority_across_queues):
                 model.held_back.add(job.name)
 
     def _read_timers(self) -> set[tuple[str, bytes, float]]:
