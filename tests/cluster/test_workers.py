@@ -271,13 +271,15 @@ def test_exchanges_priorities_and_broadcasts_reach_other_partitions(
 def test_purge_reaches_every_partition_of_a_queue(cluster, app, map_queues, start, send, command):
     map_queues(jobs=["a", "b"])
     send(" ".join("x" * 30), countdown=3600)
-    start("jobs", "--partition", "a", pool="solo")
+    worker = start("jobs", "--partition", "a", pool="solo")
     primary = cluster.get_primary("a")
     wait_until(
         lambda: (
             not primary.client.exists("{a}:jobs") and not get_records(primary, "running", "{a}:")
         )
     )
+    assert app.control.purge() == 0
+    worker.end()
     assert app.control.purge() == 30
     assert "No job matches" in command("jobs list")
 
