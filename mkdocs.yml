@@ -66,6 +66,7 @@ nav:
       - Redis: operate/redis.md
       - Monitoring: operate/monitoring.md
       - Managing jobs: operate/jobs.md
+      - The life of a job: operate/lifecycle.md
       - Troubleshooting: operate/troubleshooting.md
   - Reference:
       - Settings: reference/settings.md

@@ -387,7 +387,9 @@ class Simulation:
                     if not fetched or _get_subqueue(job) != _get_subqueue(fetched)
                 }
 
-    def _excuse_passed_jobs(self, worker: Worker, fetched: Job | None, plans: dict[str, LimitRule]) -> None:
+    def _excuse_passed_jobs(
+        self, worker: Worker, fetched: Job | None, plans: dict[str, LimitRule]
+    ) -> None:
         """Note the jobs that a fetch may have passed before it found a new plan.
 
         It sorts new messages queue by queue, and with ``priority_across_queues`` also priority by priority.

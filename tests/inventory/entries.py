@@ -221,7 +221,10 @@ COMMANDS = {
     ),
     "query_task": different("Finds only running jobs. `celery strategies explain` finds any job."),
     "revoke terminate": same(
-        "revoked while it waits", "revoked before its eta", "terminated while it runs"
+        "revoked while it waits",
+        "revoked before its eta",
+        "terminated while it runs",
+        note="A revoke also outlasts a restart, and [stops more of a running job](../operate/lifecycle.md).",
     ),
     "revoke_by_stamped_headers": same("revoked by a stamp", "terminated by a stamp"),
     "revoked": different("With prefork, it does not list the jobs that have expired."),
@@ -333,7 +336,7 @@ BEHAVIOUR = {
         f"{IDIOMS}::test_a_base_class_can_run_coroutines_itself"
     ),
     "Removing an id from `celery.worker.state.revoked`": different(
-        "The job stays revoked in prefork children, and for workers that start later."
+        "The id stays revoked in prefork children, and the jobs that had it stay cancelled."
     ),
     "Callbacks in `consumer.on_task_message`": different("They are not called."),
     "Garbage collection in a prefork child": different(

@@ -19,7 +19,9 @@ end
 
 -- Let a later success find a failed job.
 function superseded.watch(job)
-  call('ZADD', keys.failed_ids, '0', get_prefix(job) .. job.ref)
+  if not job.superseded then
+    call('ZADD', keys.failed_ids, '0', get_prefix(job) .. job.ref)
+  end
 end
 
 -- Undo watch().
@@ -51,7 +53,11 @@ function superseded.mark_earlier(reservation)
         task, sent_at = describe({ ref = reservation.job })
       end
       local other_task, other_sent_at = describe(job)
-      if other_task == task and (other_sent_at or 0) <= (sent_at or math.huge) then
+      local is_earlier = job.failure ~= nil
+      if sent_at and other_sent_at and sent_at ~= other_sent_at then
+        is_earlier = other_sent_at < sent_at
+      end
+      if is_earlier and other_task == task then
         job.superseded = true
         jobs.save(job)
         superseded.unwatch(job)
