@@ -35,6 +35,7 @@ from celery_strategies.admin.formatting import format_pause
 from celery_strategies.admin.jobs.cancel import Cancellation
 from celery_strategies.admin.jobs.custom_states import add_custom_states
 from celery_strategies.admin.jobs.operation import Operation, ProgressCallback
+from celery_strategies.admin.jobs.revokes import is_remembered
 from celery_strategies.admin.jobs.search import Search, StoreSearch
 from celery_strategies.admin.jobs.workflows import rejoin_chord
 from celery_strategies.admin.messages import rewrite_message
@@ -383,8 +384,8 @@ class Client:
         """Move failed jobs to the back of their queues, each for one more attempt under the same id.
 
         Covers only the jobs that had failed when the call began. Skips those that a worker would discard as revoked
-        or expired, a worker's copies of broadcast jobs, and jobs that were kept without their arguments. If a later job
-        with the same id, task and tenant has succeeded, a job is retried only if the selector names its id.
+        or expired, a worker's copies of broadcast jobs, and jobs that were kept without their arguments. A job that was
+        revoked over three hours ago, or that `is_superseded`, is retried only if the selector names its id.
 
         A chord that still waits for other members then waits for the job too. Otherwise, the result has a warning.
 
@@ -402,8 +403,10 @@ class Client:
         now = operation.search.now
 
         def retry(job: Job) -> Edit | str:
-            if job.is_revoked or job.has_expired(now):
-                return "revoked" if job.is_revoked else "expired"
+            if job.is_revoked and (not selector.ids or is_remembered(self.store, job.id)):
+                return "revoked"
+            if job.has_expired(now):
+                return "expired"
             if job.is_superseded and not selector.ids:
                 return "a later job with the same id has succeeded"
             if is_broadcast_queue(job.queue):

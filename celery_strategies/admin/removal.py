@@ -85,7 +85,7 @@ def _count_finished_jobs(store: PartitionStore) -> Counter[str]:
     for (queue, state), count in removal.count_records(store).items():
         if unreported := queries.count_unreported(store, queue):
             raise StrategiesError(
-                f"Celery has not been told of {format_count(unreported, 'failure')} in {queue}: {ROLLBACK}"
+                f"Celery has not been told of {format_count(unreported, 'ended job')} in {queue}: {ROLLBACK}"
             )
         if state in (RecordState.FAILED.value, RecordState.SUCCEEDED.value):
             finished[state] += count

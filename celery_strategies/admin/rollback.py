@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 #: In seconds: the longest wait for heartbeats, the time between two looks, and the time in which Redis learns that a
 #: worker was told to stop.
 MAX_WAIT, POLL_INTERVAL, STOP_DELAY = 15, 0.1, 2
-#: For how long no worker takes up a failure that the rollback is reporting.
+#: For how long no worker takes up a job that the rollback is reporting.
 CLAIM_MS = 60_000
 
 
@@ -77,7 +77,6 @@ def roll_back(
         audit.add_entry(store, actor, "rollback", {"queue": queue, "changed": moved[queue]})
         if not is_complete:
             raise StrategiesError(f"a worker has just started to consume {queue}: stop it first")
-    store.remove_deleted_queues()  # No stock worker would.
 
     reported = 0
     unreported = Counter[str]()
@@ -89,6 +88,7 @@ def roll_back(
         stored = queries.get_queue(store, queue, (), snapshot.now)
         failed[queue] = stored.failed_jobs
         succeeded[queue] = stored.succeeded
+    store.remove_deleted_queues()  # No stock worker would.
     if not any(worker.is_alive for worker in snapshot.workers):
         for partition in store.partitions.get_all():
             partition.delete_functions()
@@ -142,11 +142,10 @@ def describe_overrides(
                 names.append(f"the pause of {format_limit_name(limit.id)}")
             if limit.is_overridden:
                 names.append(f"the limit of {format_limit_name(limit.id)}")
-    if queries.has_tenant_default_override(store):
-        names.append("the limit of each tenant in all queues")
+    for limit_id in snapshot.default_overrides:
+        if limit_id.queue is None or limit_id.queue in queues:
+            names.append(f"the limit of {format_limit_name(limit_id)}")
     for queue in queues:
-        if snapshot.queues[queue].options.tenant_default_override:
-            names.append(f"the limit of each tenant in {queue}")
         weights = queries.get_queue(store, queue, (), snapshot.now).weight_overrides
         names += (f"the weight of {tenant} in {queue}" for tenant in weights)
     return sorted(names)

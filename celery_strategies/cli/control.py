@@ -120,7 +120,7 @@ def rollback(client: Client, queue: str | None = None) -> None:
         print_line(line)
     if result.unreported:
         counts = ", ".join(
-            f"{format_count(count, 'failure')} in {name}"
+            f"{format_count(count, 'ended job')} in {name}"
             for name, count in result.unreported.items()
         )
         raise click.ClickException(
@@ -138,7 +138,7 @@ def _describe_rollback(result: RollbackResult) -> Iterator[str]:
     if result.lost:
         yield f"{format_count(result.lost)} of dead workers failed: a job that was acknowledged early cannot run again"
     if result.reported:
-        yield f"{format_count(result.reported, 'failure')} reported to Celery"
+        yield f"{format_count(result.reported, 'ended job')} reported to Celery"
     for state, counts in (("failed", result.failed), ("succeeded", result.succeeded)):
         for name, count in counts.items():
             yield (

@@ -68,7 +68,7 @@ def end_workflow_after_success(backend: Any, request: Any) -> None:
     if isinstance(backend, RedisBackend):
         reason = CancelReason.CANCELLED.value
         backend.mark_as_revoked(request.id, reason, request=request, store_result=False)
-    else:  # Other backends would read the stored result, and start the body. So they never count this member.
+    else:  # A backend that counts members would read the stored success, and start the body.
         end_later_steps(backend, Context(callbacks=[request.chord]))
 
 

@@ -22,7 +22,7 @@ from celery.worker.request import Request
 from celery.worker.state import task_ready
 
 from celery_strategies import features
-from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
 from celery_strategies.broker.constants import DUE_AT_PROPERTY
 from celery_strategies.broker.models import (
     BACKOFF_SINCE_PROPERTY,
@@ -278,9 +278,14 @@ class TaskDelivery(Delivery):
             will_publish: Whether the job is about to publish its retry, its replacement or its next steps.
         """
         with suppress(*REDIS_ERRORS), self.blocking_stores.acquire() as store:
-            self.is_cancelled = store.check_cancelled(
-                self.reservation.tag, will_publish=will_publish
-            )
+            check = partial(store.check_cancelled, self.reservation.tag, will_publish=will_publish)
+            was_open = store.connection.is_open()
+            try:
+                self.is_cancelled = check()
+            except ConnectionLost:
+                # A hosted Redis closes a connection that is idle during a long job.
+                if was_open:
+                    self.is_cancelled = check()
         self.may_publish |= will_publish and not self.is_cancelled
         return self.is_cancelled
 

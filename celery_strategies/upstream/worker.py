@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from billiard import common
 from celery import VERSION, Celery, Task, concurrency
 from celery.app import trace
-from celery.worker import WorkController
+from celery.worker import WorkController, state
 from celery.worker.request import Request
 from kombu import serialization
 from kombu.transport.virtual.base import Message
@@ -25,6 +25,8 @@ if TYPE_CHECKING:  # Task modules import this one: see worker/selection.py.
 
 #: Whether Celery takes the failure path for a rejected job, and turns a task's SystemExit into WorkerLostError.
 REPORTS_REJECT = HANDLES_EXIT = VERSION >= (5, 7)
+#: For how many seconds a worker remembers a revoked id.
+REVOKE_EXPIRES: float = state.REVOKE_EXPIRES
 #: The attributes of a task with its function before ``autoretry_for`` has wrapped it, and with its tracer.
 ORIGINAL_RUN, TRACER = "_orig_run", "__trace__"
 #: Kombu's registry, which the stubs lack.

@@ -109,26 +109,22 @@ class ControlStore:
     def __init__(self, context: WorkerContext) -> None:
         self.partitions = open_partitions(context.broker.servers[0], store=context.store)
         self._worker_id = context.worker_id
-        #: The revoked ids that Redis has refused so far.
-        self._unstored_revokes: list[str] = []
 
-    def store_revokes(self, app: Celery, task_ids: Collection[str] = ()) -> None:
-        """Store revokes in Redis, which a caller without ``setup()`` has not done. The next call repeats a failure."""
-        self._unstored_revokes += task_ids
-        if not self._unstored_revokes:
-            return
+    def store_revokes(self, app: Celery, task_ids: list[str]) -> None:
+        """Store revokes in Redis, which a caller without ``setup()`` has not done.
+
+        A failure is only logged. A later attempt would also cancel the jobs that were published meanwhile.
+        """
         try:
             queues = get_known_queues(app)
-            self.partitions.own.revoke(self._unstored_revokes, queues)
-            self.partitions.copy_revokes(self._unstored_revokes, queues)
+            self.partitions.own.revoke(task_ids, queues)
+            self.partitions.copy_revokes(task_ids, queues)
         except REDIS_ERRORS as error:
             logger.warning(
                 "Cannot store %d revoked task ids: %s. Workers that start later may run these jobs",
-                len(self._unstored_revokes),
+                len(task_ids),
                 error,
             )
-        else:
-            self._unstored_revokes = []
 
     def limit(self, app: Celery, /, **names: object) -> Mapping[str, object]:
         """Override the parts ``to``, ``rate`` and ``burst`` of a target's limit, as ``Client.set_limit`` does."""
@@ -248,7 +244,7 @@ class ControlHandlers:
             task_ids = set(maybe_list(arguments.get("task_id")) or ())
             self.context.control_log.broadcast(RevokeTasks(list(task_ids)))
             # Also first, because a stopping worker exits as soon as the handler has terminated its last job.
-            self._store.store_revokes(self.pool.app, task_ids)
+            self._store.store_revokes(self.pool.app, list(task_ids))
         elif command == "add_consumer":
             self._validate_new_queue(**arguments)
         self.pool.sync_worker_state()
@@ -340,7 +336,6 @@ class ControlHandlers:
 
     def broadcast_state(self) -> None:
         """Send the revoked tasks and the event setting to the slots. Called after each connect."""
-        self._store.store_revokes(self.pool.app)
         self.propagate_changes()
 
     def propagate_changes(self) -> None:

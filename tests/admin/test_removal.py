@@ -221,7 +221,7 @@ def test_the_job_of_a_dead_worker_must_be_recovered_and_reported_first(
     worker.expire_lease()
     assert "are not recovered" in command("remove-data --force", exit_code=1)
     store.unregister("web1")
-    assert "not been told of 1 failure" in command("remove-data --force", exit_code=1)
+    assert "not been told of 1 ended job" in command("remove-data --force", exit_code=1)
     command("rollback")
     assert "with 1 failed job" in command("remove-data --force")
 

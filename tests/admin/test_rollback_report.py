@@ -33,7 +33,7 @@ def test_a_lost_job_gets_its_state_and_one_errback(
         assert store.claim_report(["jobs"], 3_600_000)
     output = command("rollback")
     assert ("1 job of dead workers failed" in output) == (stage == "reserved")
-    assert "1 failure reported" in output
+    assert "1 ended job reported" in output
     assert "jobs keeps 1 failed job" in output
     assert result.state == "FAILURE"
     assert "reported" not in command("rollback")
@@ -64,7 +64,7 @@ def test_a_failure_that_cannot_be_reported_is_an_error_and_waits(app, lose, comm
     lose()
     with monkeypatch.context() as patch:
         patch.setattr(type(app.backend), "mark_as_failure", refuse)
-        assert "not been told of 1 failure in jobs" in command("rollback", exit_code=1)
+        assert "not been told of 1 ended job in jobs" in command("rollback", exit_code=1)
     command("rollback")
     assert result.state == "FAILURE"
 

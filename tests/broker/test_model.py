@@ -225,7 +225,7 @@ class RandomRun(LongJobSimulation):
 
     def check_generations(self) -> None:
         """Check that Redis remembers the order of debounced jobs exactly while one of them can still start."""
-        jobs = self.model.jobs.values()
+        jobs = [job for job in self.model.jobs.values() if job.state is not State.CANCELLED]
         is_needed = any(job.claim and job.claim.mode == "debounce" for job in jobs)
         exists = self.store.connection.execute("EXISTS", f"{self.store.keys.root}generations:d")
         assert exists == is_needed or (exists and self.has_purged), f"generations: {exists=}"
@@ -467,9 +467,7 @@ class RandomRun(LongJobSimulation):
             envelope["properties"].pop(CRASHES_PROPERTY, None)
             edit = Edit(stored, json.dumps(envelope).encode(), queue, job.priority)
             assert self.apply([edit, edit]) == [True, False]
-            if job.is_cancelled:
-                self.end_as_cancelled(job)
-                continue
+            job.is_cancelled = False
             # The scripts may put a Celery retry at the front of its sequence.
             job.crashes, job.is_migrated = 0, job.is_retry
             self.unreported.pop(job.name, None)
@@ -542,6 +540,7 @@ class RandomRun(LongJobSimulation):
                 del self.model.jobs[job.name]
                 continue
             self.seen_weights[destination, job.tenant_header].add(job.weight or 1)
+            former_tenant = job.tenant
             job.queue, job.is_migrated = destination, job.is_migrated or job.is_retry
             self.model.publish(job)
             if (
@@ -550,7 +549,8 @@ class RandomRun(LongJobSimulation):
                 and job.debounced_until
                 and job in self.model.get_holders().values()
             ):
-                job.is_migrated = True  # It has the tenant that it had in its former queue.
+                job.is_migrated = True
+                job.tenant = former_tenant
                 self.model.schedule(job, int(job.debounced_until))
         self.store.return_jobs()
 

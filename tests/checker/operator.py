@@ -51,11 +51,24 @@ class Operator:
                 job = workload.publish(draw(operation="cancel", queue=queue))
                 result = jobs.cancel(JobSelector(ids=[job.id]))
                 self._record(job, result.changed - result.running)
+                self._reschedule(jobs, draw(queue=queue))
                 job = workload.publish(draw(operation="move"))
                 # The job returns, so that the limits of its queue apply to it either way.
                 if jobs.move(JobSelector(ids=[job.id]), "parked", create=True).changed:
                     self._record(job, jobs.move(JobSelector(queue="parked"), job.queue).changed)
         self.catch_up()
+
+    def _reschedule(self, client: Client, job: Job) -> None:
+        """Cancel a reminder, and publish a job with the same id. The checks require that it runs like any other."""
+        app = self.cluster.app
+        app.send_task(
+            "reminder", task_id=job.id, queue=job.queue, countdown=DISTANT, ignore_result=True
+        )
+        assert client.cancel(JobSelector(ids=[job.id])).changed == 1
+        # A slot may have been scheduling the reminder, and then reports it a moment later.
+        if app.backend.get_task_meta(job.id, cache=False)["status"] == "REVOKED":
+            app.backend.forget(job.id)
+            self.workload.publish(job)
 
     def catch_up(self) -> bool:
         """Run the scheduled jobs and retry the failed ones that can be found now. Return whether all have been run."""

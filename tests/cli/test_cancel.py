@@ -429,3 +429,30 @@ def test_a_failed_import_of_the_tasks_is_reported_once(app, command, caplog, mon
         app.send_task("not.imported", task_id=task_id, queue="jobs")
     assert command("jobs cancel a b --force") == "2 jobs cancelled\n"
     assert sum("no_such_module" in message for message in caplog.messages) == 1
+
+
+@pytest.mark.parametrize(
+    ("task_id", "count"), [("row-1", 2), ("0a" * 4 + "-0a0a" * 4 + "0a" * 4, 1)]
+)
+def test_a_backlog_is_searched_for_more_jobs_of_an_id_unless_that_is_a_uuid(
+    send, start, queues, task_id, count
+):
+    start(task_id)
+    send("again", task_id=task_id)
+    send("x " * 30)
+    assert queues.cancel(JobSelector(ids=[task_id])).changed == count
+
+
+def test_a_cancelled_chain_stops_although_redis_has_closed_the_idle_connection(
+    app, redis, queues, make_worker, log
+):
+    work = app.tasks["work"].si
+    (work("a", 1).set(task_id="a") | work("b")).delay()
+    worker = make_worker()
+    worker.drain()
+    assert cancel_job(queues, "a")
+    with worker.runner.stores.acquire() as store:
+        redis.client.client_kill_filter(_id=store.connection.execute("CLIENT", "ID"))
+    worker.finish()
+    worker.drain()
+    assert log.read() == ["a"]

@@ -366,7 +366,7 @@ def test_doctor_counts_what_a_changed_mapping_has_left_behind(
     map_queues(**mapping)
     left = (
         "jobs is no longer mapped to partition a, but has jobs there: "
-        "2 waiting, 1 scheduled, 1 running, 1 failed whose results and chords are pending"
+        "2 waiting, 1 scheduled, 1 running, 1 ended whose results and chords are pending"
     )
     assert get_findings(command, 1 if mapping else 0)[left] == "keep worker running"
     old.connection.execute("ZADD", old.keys.workers, 0, "worker")

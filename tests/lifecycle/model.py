@@ -39,6 +39,8 @@ class Job:
     #: None if the job was still unfinished when a later one succeeded. The docs promise nothing for that.
     is_superseded: bool | None = False
     holds_unique_key: bool = False
+    #: Whether its queue was deleted before a worker could send ``task_revoked``.
+    may_go_unannounced: bool = False
 
     @property
     def is_due(self) -> bool:
@@ -54,6 +56,8 @@ class Model:
         self.has_worker = False
         #: The ids that were revoked while the worker has been running.
         self.remembered_ids: set[str] = set()
+        #: When each id was last revoked.
+        self.revoked_at: dict[str, float] = {}
         #: Pairs such as ``("tenant", "acme")``.
         self.pauses: set[tuple[str, str]] = set()
         #: How many jobs of the task ``limited`` may run at once.
@@ -123,6 +127,7 @@ class Model:
         for job in self.jobs:
             if job.next_step and job.next_step.id == task_id:
                 self.mark_cancelled(job.next_step)
+        self.revoked_at[task_id] = time.time()
         if self.has_worker:
             self.remembered_ids.add(task_id)
             # Whether the command itself stores this depends on Celery's version.
@@ -225,6 +230,7 @@ class Model:
         if not self.has_worker or len(self.select({}, "running")) == SLOTS:
             return
         assert not +self.signals, f"not sent: {+self.signals}"
+        self.unannounced = [job for job in self.unannounced if not job.may_go_unannounced]
         assert not self.unannounced, f"task_revoked was not sent for {self.unannounced}"
         for job in self.select({}, "pending"):
             # A job with a countdown joins its group only when it is due. A retry blocks the group.

@@ -269,7 +269,8 @@ class Lifecycle(RuleBasedStateMachine):
         jobs = []
         skipped = []
         for job in self.model.select(conditions, "failed"):
-            if job.is_cancelled:
+            is_recent = self.clock.time() < self.model.revoked_at.get(job.id, 0) + 3 * 3600
+            if job.is_cancelled and (is_recent or "ids" not in conditions):
                 skipped.append("revoked")
             elif job.is_superseded and "ids" not in conditions:
                 skipped.append("a later job with the same id has succeeded")
@@ -277,6 +278,7 @@ class Lifecycle(RuleBasedStateMachine):
                 jobs.append(job)
         self.run_command(self.client.retry, conditions, jobs, skipped)
         for job in jobs:
+            job.is_cancelled = False
             self.model.publish(job)
 
     @precondition(lambda self: self.model.select({}, "pending"))
@@ -392,8 +394,10 @@ class Lifecycle(RuleBasedStateMachine):
                     self.model.end_as_cancelled(job)
 
     def follow_deleted_queue(self):
-        """A deleted queue takes its succeeded jobs along, some time after its last worker has left."""
+        """A deleted queue takes its succeeded and cancelled jobs along, once its last worker has left."""
         if self.is_queue_deleted and not self.worker:
+            for job in self.model.unannounced:
+                job.may_go_unannounced |= job.queue == "jobs"
             listed = set(map(describe, self.list_jobs()))
             for job in self.model.select({"queue": "jobs"}, "succeeded"):
                 if describe(job) not in listed:

@@ -296,8 +296,8 @@ LIFECYCLE_MUTATIONS = {
     ),
     "worker-loads-stored-revokes": Mutation(
         "worker/control.py",
-        "self._store.store_revokes(self.pool.app)",
-        "store = self.context.store; "
+        "self._known_revoked: set[str] = set()",
+        "self._known_revoked = set(); store = self.context.store; "
         "state.revoked.update([member.decode() for member, _ in store.scan_items('ZSCAN', store.keys.revoked)])",
     ),
     "success-supersedes-nothing": Mutation(

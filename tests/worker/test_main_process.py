@@ -97,7 +97,7 @@ def test_timers_of_custom_bootsteps_survive_a_lost_connection(
     log.wait(len(log.read()) + 20)
 
 
-def test_a_revoke_that_redis_refuses_is_logged_and_stored_with_the_next(
+def test_a_revoke_that_redis_refuses_is_logged_and_not_applied_later(
     start_redis, make_worker, caplog
 ):
     server = start_redis(keep=False)
@@ -107,7 +107,7 @@ def test_a_revoke_that_redis_refuses_is_logged_and_stored_with_the_next(
     assert "Cannot store 1 revoked task ids" in caplog.text
     server.client.execute_command("ACL", "SETUSER", "default", "+zrangebylex")
     worker.control("revoke", task_id="second")
-    assert server.client.zcard("strategies:revoked") == 2
+    assert server.client.zrange("strategies:revoked", 0, -1) == ["second"]
 
 
 def test_waiting_jobs_stay_revoked_in_recycled_children(app, start_worker, send, log):

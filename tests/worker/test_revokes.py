@@ -228,3 +228,32 @@ def test_a_revoked_member_fails_its_chord_without_waiting_for_its_eta(app, make_
     app.control.revoke("a")
     worker.drain()
     assert body.state == "FAILURE"
+
+
+def test_a_revoked_failure_is_retried_by_its_id_once_workers_have_forgotten_it(
+    app, clock, send, make_worker, command, log
+):
+    send("a", "jobs", "fail", task_id="a")
+    worker = make_worker()
+    worker.drain()
+    clock.advance(1)
+    app.control.revoke("a")
+    assert "skipped: revoked" in command("jobs retry a -f", 1)
+    clock.advance(3 * 3600 + 1)
+    assert "skipped: revoked" in command("jobs retry -f")
+    assert command("jobs retry a -f") == "1 job retried\n"
+    worker.drain()
+    assert log.read() == ["a", "a"]
+
+
+def test_a_revoked_job_does_not_keep_a_deleted_queue(app, redis, send, make_worker):
+    send("a", task_id="a", countdown=3600)
+    worker = make_worker()
+    worker.drain()
+    worker.stop()
+    app.control.revoke("a")
+    with app.connection_for_write() as connection:
+        queue = app.amqp.queues["jobs"].bind(connection.default_channel)
+        queue.declare()
+        queue.delete()
+    assert not redis.client.exists("strategies:records", "strategies:{jobs}:state")

@@ -95,7 +95,7 @@ def _check_drain(partition: Partition, name: str) -> Iterator[Finding]:
             f"{counts.backlog:,} waiting, {counts.scheduled:,} scheduled, {counts.running:,} running"
         )
         if unreported := partition.unreported[name]:
-            message += f", {unreported:,} failed whose results and chords are pending"
+            message += f", {unreported:,} ended whose results and chords are pending"
         hint = f"keep {workers} running" if workers else get_drain_command(partition, name)
         yield Finding("partitions", message, hint, is_error=not workers)
     elif workers:

@@ -61,8 +61,8 @@ class Cancellation(Operation):
         self._workers: dict[str, Worker] = {}
         #: The cancelled jobs that were running, by their fingerprint.
         self._running: dict[str, Job] = {}
-        #: Whether a job has got away since the last search began: it has moved, or has published its successor.
-        self._must_search_again = False
+        #: The fingerprints of the jobs that have moved, or have published their successor, during the last search.
+        self._escaped: set[str] = set()
 
     def cancel(self, dry_run: bool, on_progress: ProgressCallback | None) -> CancelResult:
         """Cancel the jobs, or with *dry_run* only count them."""
@@ -105,13 +105,14 @@ class Cancellation(Operation):
         """Search until no job has got away. Unlike other operations, this one follows a job that starts."""
         try:
             for _ in range(MAX_ATTEMPTS):
-                self._must_search_again = False
+                self._escaped = set()
                 super()._edit_selected()
                 if not self.search.selector.ids:
                     self._apply(self._plan(self.search.iter_running()))
-                if not self._must_search_again:
+                if not self._escaped:
                     break
                 self.search.forget_queues()  # An operator may have moved the job to a new one.
+            self._skipped["changed during the search, so run the command again"] = self._escaped
         finally:
             self._reporter.close()
 
@@ -120,8 +121,10 @@ class Cancellation(Operation):
             self.app.control.revoke([job.id for job in on_stock], terminate=self._terminate)
             for job in on_stock:
                 self._count(job)
-        if super()._apply([(job, edit) for job, edit in edits if not _is_on_stock_worker(job)]):
-            self._must_search_again = True
+        missed = super()._apply(
+            [(job, edit) for job, edit in edits if not _is_on_stock_worker(job)]
+        )
+        self._escaped.update(job.stored.fingerprint for job in missed)
         return []
 
     def _apply_batch(self, store: PartitionStore, batch: Sequence[tuple[Job, Edit]]) -> list[bool]:
@@ -136,7 +139,9 @@ class Cancellation(Operation):
             elif effect is CancelEffect.MARKED_LATE:
                 # The job usually ends as if it had not been marked. What is left to cancel is then its successor.
                 is_cancelled = bool(self._wait_for_end([job], SUCCESSOR_TIMEOUT))
-                self._must_search_again = True
+                self._escaped.add(job.stored.fingerprint)
+                if is_cancelled:
+                    self.warnings["already publishing a retry or a next step, which may run"] += 1
             results.append(is_cancelled)
         return results
 

@@ -80,12 +80,12 @@ class Operation:
         if dry_run:
             self._count_all(applies_to_all)
             return self._get_result()
-        with self.audited():
+        with self._audited():
             self._edit_selected()
         return self._get_result()
 
     @contextmanager
-    def audited(self) -> Iterator[None]:
+    def _audited(self) -> Iterator[None]:
         """Record the operation in the audit log: as unfinished at first, and then with the number of changed jobs."""
 
         def add_entry(**details: object) -> str | None:

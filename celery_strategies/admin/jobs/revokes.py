@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -10,6 +11,7 @@ from celery_strategies.broker.constants import FIRST_SENT_AT_PROPERTY, SENT_AT_P
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.store import Store
+from celery_strategies.upstream.worker import REVOKE_EXPIRES
 from celery_strategies.utils import is_number
 
 
@@ -34,3 +36,8 @@ def is_revoked(store: Store, job: Job, revoked_at: float) -> bool:
     sent_at = properties.get(SENT_AT_PROPERTY)
     horizon = queries.get_revoke_horizon(store, job.queue)
     return is_number(sent_at) and sent_at < revoked_at <= horizon
+
+
+def is_remembered(store: Store, task_id: str) -> bool:
+    """Return whether an id was revoked so recently that workers may still discard any job with it."""
+    return time.time() < queries.get_revoke_times(store, [task_id]).get(task_id, 0) + REVOKE_EXPIRES

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import heapq
 import math
+import re
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -54,6 +55,7 @@ from celery_strategies.utils import batched
 SUBQUEUES_PER_READ = 100
 #: The most keys that a search for ids scans for the queues that only producers know, unless it is thorough.
 MAX_KEYS_FOR_IDS = 2000
+UUID_PATTERN = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class Search:
@@ -153,13 +155,16 @@ class Search:
         jobs = [job for job in jobs if not self.ignores(job.queue)]
         return iter(sorted(jobs, key=lambda job: job.started_at or math.inf))
 
-    def locate(self, task_ids: Collection[str], *, find_all: bool = True) -> list[Job]:
+    def locate(self, task_ids: Collection[str], *, find_all: bool | None = None) -> list[Job]:
         """Return the selected jobs with these ids, the finished ones last and newest first.
 
         Args:
             task_ids: The ids, each of which may belong to several jobs.
             find_all: With False, once an id has an unfinished job, only the newest messages are searched for others.
+                That is the default for UUIDs, which rarely repeat.
         """
+        if find_all is None:
+            find_all = not all(map(UUID_PATTERN.fullmatch, task_ids))
         missing = set(task_ids)
         found: dict[object, Job] = {}
         for job in self._look_everywhere(missing, find_all):

@@ -118,7 +118,7 @@ class PendingWork(NamedTuple):
 
     #: Jobs that wait for their ETA, for a rate or a pause, or in the outbox.
     has_timers: bool
-    #: Failed jobs that have not taken Celery's failure path.
+    #: Failed or cancelled jobs that Celery has not been told of.
     has_unreported_jobs: bool
     #: Jobs in Kombu's lists or in subqueues.
     has_jobs: bool

@@ -234,11 +234,6 @@ def count_revokes(store: Store) -> int:
     return store.connection.execute("ZCARD", store.keys.revoked)
 
 
-def has_tenant_default_override(store: Store) -> bool:
-    """Return whether an operator has set a limit for each tenant in all queues."""
-    return bool(store.connection.execute("HEXISTS", store.keys.plans, ""))
-
-
 def is_classifying(store: Store, queues: Sequence[str]) -> bool:
     """Return whether a worker is sorting a backlog of any of these queues by tenant."""
     return any(execute_batched(store, [("EXISTS", store.keys.classifier(each)) for each in queues]))

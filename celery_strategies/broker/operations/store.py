@@ -75,7 +75,7 @@ class OperatorStore(Store):
         return None
 
     def release_claims(self, queue: str) -> None:
-        """End the claims on the unreported failures of a queue that has no worker left."""
+        """End the claims on the unreported jobs of a queue that has no worker left."""
         while self.run_script("release_claims", queue, PAGE_SIZE):
             pass
 

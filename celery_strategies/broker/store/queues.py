@@ -32,7 +32,7 @@ class QueueOperations(BaseStore):
 
     def set_default_limit(self, limit: LimitId, rule: LimitRule) -> None:
         """Change the rule that the code gives a task limit. The parts that an operator has overridden still win."""
-        self.run_script("set_limit", limit.encode(), json.dumps(serialize_rule(rule)))
+        self.run_script("declare_limit", limit.encode(), json.dumps(serialize_rule(rule)))
 
     def override_limit(
         self,

@@ -210,7 +210,7 @@ class SlotPool(BasePool, Generic[Handle]):
         SharedClock(self.table.worker).merge(vars(self.app)["clock"])
 
     def get_demand(self) -> int:
-        """Return this worker's running jobs plus its queues' backlog, plus one if failures are unreported."""
+        """Return this worker's running jobs plus its queues' backlog, plus one if ended jobs are unreported."""
         store, queues = self.context.store, list(self.context.queues)
         if self.table.worker.is_dormant and (
             self.table.has_idle_slot() or not store.has_work(queues, with_timers=False)

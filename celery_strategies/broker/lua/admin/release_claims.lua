@@ -1,4 +1,4 @@
--- Let a batch of a queue's unreported failures be claimed at once, unless a worker may be reporting them.
+-- Let a batch of a queue's unreported jobs be claimed at once, unless a worker may be reporting them.
 -- ARGV: prefix, queue, batch size
 -- Returns: the number of claims that were ended
 -- Safe to repeat: call it until it returns 0.

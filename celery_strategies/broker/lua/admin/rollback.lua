@@ -36,7 +36,7 @@ local function select_subqueue(priority)
 end
 
 call('HSET', keys.state(queue), 'rolled_back', 1) -- A stopping worker may still put jobs back.
-require('queues').delete_if_direct(queue)
+require('queues').mark_deleted_if_direct(queue)
 for priority = 0, constants.LAST_PRIORITY do
   for _ = moved + 1, batch_size do
     local subqueue = budget.has_remaining() and select_subqueue(priority)

@@ -114,7 +114,7 @@ function jobs.set_message(job, message)
   call('HSET', keys.messages, job.ref, message)
 end
 
--- Return whether a job's message alone would not describe the job.
+-- Return whether a job's message alone would not describe the job. A cancelled one must not lose its mark.
 function jobs.has_changes(job)
   return job.redelivered_at or job.properties or job.merged or job.cancelled
 end

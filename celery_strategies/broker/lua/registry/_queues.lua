@@ -124,7 +124,7 @@ function queues.enable_limits(queue)
 end
 
 -- Count a queue without consumers as deleted if it is one of worker_direct. See _deleted_queues.lua.
-function queues.delete_if_direct(queue)
+function queues.mark_deleted_if_direct(queue)
   if queue:sub(-#constants.DIRECT_QUEUE_SUFFIX) == constants.DIRECT_QUEUE_SUFFIX then
     call('ZADD', keys.deleted_queues, 0, queue)
   end

@@ -36,7 +36,7 @@ local function cancel_records(task_id)
     elseif job.state == models.RecordState.RUNNING then
       cancelled_jobs.mark_running(job, job.cancelled)
     elseif job.state == models.RecordState.FAILED then
-      jobs.save(job) -- Workers would discard its retry, so the mark keeps an operator from losing the job that way.
+      jobs.save(job) -- `jobs retry` skips it: see Client.retry().
     end
   end
   return was_waiting

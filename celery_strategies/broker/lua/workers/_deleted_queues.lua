@@ -1,7 +1,8 @@
 -- Remove the keys of queues that were deleted. A queue of worker_direct counts as deleted when its worker leaves it.
 --
 -- Such a queue waits in the sorted set `deleted_queues`, by the time of its last check, for as long as it is in use. A
--- new consumer takes it out. No job is ever deleted here, except those that have succeeded.
+-- new consumer takes it out. No job is ever deleted here, except succeeded and cancelled ones.
+local failed_jobs = require('failed_jobs')
 local finished = require('finished')
 local limits = require('limits')
 local queues = require('queues')
@@ -37,7 +38,7 @@ end
 
 -- Return whether a queue has a job that waits or has failed. A job in the outbox may be of any queue.
 local function has_jobs(queue)
-  local places = { keys.scheduled(queue), keys.failed(queue), keys.unreported(queue), keys.outbox }
+  local places = { keys.scheduled(queue), keys.failed(queue), keys.outbox }
   for priority = 0, constants.LAST_PRIORITY do
     table.insert(places, keys.kombu_list(queue, priority))
   end
@@ -58,7 +59,7 @@ local function has_running_jobs(queue)
 end
 
 -- Remove a deleted queue unless it is in use. Its usage statistics expire by themselves. Returns false if a later call
--- must delete more of its succeeded jobs.
+-- must delete more of its succeeded or cancelled jobs.
 function deleted_queues.remove_if_unused(queue)
   call('ZADD', keys.deleted_queues, clock.now_ms, queue)
   if workers.any_serves(queue) then
@@ -66,7 +67,7 @@ function deleted_queues.remove_if_unused(queue)
   elseif has_jobs(queue) or is_overridden(queue) or has_running_jobs(queue) then
     queues.enable_subqueues(queue) -- Commands list the queues that have options.
     return true
-  elseif not finished.trim(queue, 0) then
+  elseif not finished.trim(queue, 0) or failed_jobs.abandon_reports(queue, constants.PURGE_BATCH_SIZE) then
     return false
   end
   limits.unblock_changed() -- That may write to the queue.

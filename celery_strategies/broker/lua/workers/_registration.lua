@@ -36,7 +36,7 @@ local function leave_queue(worker_id, queue)
   limits.recount_slots(queue)
   if call('EXISTS', keys.consumers(queue)) == 0 then
     call('DEL', keys.marker(queue), keys.last_marker(queue))
-    queues.delete_if_direct(queue)
+    queues.mark_deleted_if_direct(queue)
     return
   end
   -- The worker may have been the one that watched the queue, or that had planned its next promotion.
