@@ -38,7 +38,7 @@ from celery_strategies.admin.jobs.operation import Operation, ProgressCallback
 from celery_strategies.admin.jobs.revokes import is_remembered
 from celery_strategies.admin.jobs.search import Search, StoreSearch
 from celery_strategies.admin.jobs.workflows import rejoin_chord
-from celery_strategies.admin.messages import rewrite_message
+from celery_strategies.admin.messages import read_first_sent_at, rewrite_message
 from celery_strategies.admin.models import (
     CancelResult,
     Change,
@@ -243,7 +243,12 @@ class Client:
         deadline = time.monotonic() + timeout
         search = Search(self.app, self.store, selector, timeout, thorough=thorough)
         candidates = search.locate(selector.ids or (), find_all=False)
-        candidates.sort(key=lambda job: (not job.finished_at, job.sent_at or 0, job.since or 0))
+
+        def get_precedence(job: Job) -> tuple[bool, float, float]:
+            published_at = read_first_sent_at(parse_envelope(job.stored.raw))
+            return not job.finished_at, published_at, job.since or 0
+
+        candidates.sort(key=get_precedence)
         found = {job.id: job for job in candidates if not job.is_superseded}
         jobs = add_custom_states(self.app, list(found.values()), deadline - time.monotonic())
         return {job.id: job for job in jobs}

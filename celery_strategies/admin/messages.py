@@ -84,6 +84,13 @@ def summarize_message(envelope: Envelope) -> MessageSummary:
     )
 
 
+def read_first_sent_at(envelope: Envelope) -> float:
+    """Return when a job or its workflow was first published, or 0 if that is unknown. Retries do not change it."""
+    properties = envelope.get("properties")
+    first = properties.get(FIRST_SENT_AT_PROPERTY) if isinstance(properties, dict) else None
+    return _parse_timestamp(first) or summarize_message(envelope).sent_at or 0
+
+
 def _get_count(fields: dict[str, Any], name: str) -> int:
     """Return an integer field, or 0 if it is absent or invalid."""
     return value if isinstance(value := fields.get(name), int) else 0

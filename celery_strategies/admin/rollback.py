@@ -142,9 +142,11 @@ def describe_overrides(
                 names.append(f"the pause of {format_limit_name(limit.id)}")
             if limit.is_overridden:
                 names.append(f"the limit of {format_limit_name(limit.id)}")
-    for limit_id in snapshot.default_overrides:
-        if limit_id.queue is None or limit_id.queue in queues:
-            names.append(f"the limit of {format_limit_name(limit_id)}")
+    names += (
+        f"the limit of {format_limit_name(limit_id)}"
+        for limit_id in snapshot.default_overrides
+        if limit_id.queue is None or limit_id.queue in queues
+    )
     for queue in queues:
         weights = queries.get_queue(store, queue, (), snapshot.now).weight_overrides
         names += (f"the weight of {tenant} in {queue}" for tenant in weights)

@@ -87,7 +87,7 @@ def _purge(channel: Any, queue: str) -> int:
     """Purge all partitions of a queue, and return the number of jobs deleted."""
     stores, priorities = _locate(channel, queue)
     if any(store.has_worker(queue) for store in stores):
-        return sum(store.purge_due(queue, priorities) for store in stores)
+        return sum(store.purge_backlog(queue, priorities) for store in stores)
     return sum(store.purge(queue, priorities) for store in stores)
 
 

@@ -55,6 +55,12 @@ class Override:
             return
         store.partitions.validate_override(self.app, self.target.limit_id, rule)
         if rule.burst and not rule.interval_ms:
+            if "rate" in self.restored:
+                raise invalid_setting(
+                    "limit: burst",
+                    rule.burst,
+                    "must be set after the rate is restored, in a second call",
+                )
             home = store.partitions.get_mapped(self.target.queue)[0] if self.target.queue else store
             if rule.lifts_rate or not read_limit(self.app, home, self.target.limit_id).interval:
                 raise invalid_setting("limit: burst", rule.burst, "requires a rate")

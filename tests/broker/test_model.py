@@ -34,7 +34,6 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import editing, queries
-from celery_strategies.broker.operations import store as operator_store
 from celery_strategies.broker.operations.browse import MessageReader, StoredJob
 from celery_strategies.broker.operations.editing import (
     Edit,
@@ -110,7 +109,6 @@ def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
         base, "load_library", lambda names: use_simulated_clock(load_library(names))
     )
     for module in (
-        operator_store,
         queue_operations,
         reservation_operations,
         unique_operations,
@@ -193,7 +191,7 @@ class RandomRun(LongJobSimulation):
             self.set_weight: 1,
             self.classify: 1,
             self.purge: 0.5,
-            self.purge_due: 0.5,
+            self.purge_backlog: 0.5,
             self.purge_tenant: 2,
             self.delete_or_move: 3,
             self.run_now: 1,
@@ -626,14 +624,14 @@ class RandomRun(LongJobSimulation):
         jobs = self.model.select(State.QUEUED, queue) + self.model.select(State.SCHEDULED, queue)
         self.record_purge(jobs, self.store.purge(queue, batch_size=self.random.randint(1, 3)))
 
-    def purge_due(self) -> None:
+    def purge_backlog(self) -> None:
         queue = self.draw_queue()
         self.store.return_jobs()
-        now = self.model.now
-        jobs = [job for job in self.model.select(State.SCHEDULED, queue) if job.due_at <= now]
         queued = self.model.select(State.QUEUED, queue)
-        jobs += [job for job in queued if job.eta <= now and not job.saved_state]
-        self.record_purge(jobs, self.store.purge_due(queue, batch_size=self.random.randint(1, 3)))
+        jobs = [job for job in queued if not job.eta and not job.saved_state]
+        self.record_purge(
+            jobs, self.store.purge_backlog(queue, batch_size=self.random.randint(1, 3))
+        )
 
     def purge_tenant(self) -> None:
         """Delete a tenant's jobs just after limits have unblocked their first waiters."""

@@ -456,3 +456,12 @@ def test_a_cancelled_chain_stops_although_redis_has_closed_the_idle_connection(
     worker.finish()
     worker.drain()
     assert log.read() == ["a"]
+
+
+def test_a_cancel_says_so_if_a_job_keeps_getting_away(
+    command, start, store, before_first_change, monkeypatch
+):
+    monkeypatch.setattr(cancel, "SEARCH_AGAIN_SECONDS", 0)
+    running = start("a")
+    before_first_change(lambda: store.schedule(running.tag, time.time() + 60))
+    assert "1 job skipped: changed during the search" in command("jobs cancel a -f", 1)

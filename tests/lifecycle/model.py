@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections import Counter, defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 SLOTS = 3
@@ -30,7 +30,9 @@ class Job:
     tenant: str | None
     queue: str
     state: State = "pending"
-    published_at: float = 0
+    #: When the app has published the job, or its chain.
+    published_at: float = field(init=False)
+    has_eta: bool = False
     due_at: float = 0
     next_step: Job | None = None
     is_retry: bool = False
@@ -41,6 +43,9 @@ class Job:
     holds_unique_key: bool = False
     #: Whether its queue was deleted before a worker could send ``task_revoked``.
     may_go_unannounced: bool = False
+
+    def __post_init__(self) -> None:
+        self.published_at = time.time()
 
     @property
     def is_due(self) -> bool:
@@ -81,15 +86,14 @@ class Model:
             and conditions.get("queue") in (None, job.queue)
         ]
 
-    def find_newest(self, conditions: Mapping[str, Any]) -> list[Job]:
-        """Return the job that speaks for an id, or several that a command has published at the same time."""
+    def find_newest(self, conditions: Mapping[str, Any]) -> Job | None:
+        """Return the job that speaks for an id."""
         jobs = self.select(conditions, "pending", "running") or [
             job
             for job in self.select(conditions)
             if not (job.state == "failed" and job.is_superseded)
         ]
-        newest = max((job.published_at for job in jobs), default=None)
-        return [job for job in jobs if job.published_at == newest]
+        return max(jobs, key=lambda job: job.published_at, default=None)
 
     def store_result(self, job: Job, state: str) -> None:
         """Celery keeps one result for each id, and never replaces a success."""
@@ -100,7 +104,7 @@ class Model:
 
     def publish(self, job: Job, countdown: float = 0) -> None:
         job.state = "pending"
-        job.published_at = time.time()
+        job.has_eta |= bool(countdown)
         job.due_at = time.time() + countdown
         job.is_superseded = False
         if job not in self.jobs:
@@ -159,7 +163,7 @@ class Model:
         self.store_result(job, "SUCCESS")
         self.signals["task_success", job.number] += 1
         for other in self.select({"ids": [job.id], "task": job.task, "tenant": job.tenant}):
-            if other.published_at <= job.published_at and not other.is_superseded:
+            if other.published_at < job.published_at and not other.is_superseded:
                 other.is_superseded = True if other.state == "failed" else None
         if job.next_step and job.is_cancelled:
             self.store_result(job.next_step, "REVOKED")
@@ -214,7 +218,7 @@ class Model:
         return self.select(conditions, state) if self.has_groups else []
 
     def is_paused(self, job: Job) -> bool:
-        return any(getattr(job, field) == name for field, name in self.pauses)
+        return any(getattr(job, kind) == name for kind, name in self.pauses)
 
     def _must_wait(self, job: Job) -> bool:
         is_limited = len(self.select({"task": "limited"}, "running")) >= self.concurrency

@@ -291,6 +291,7 @@ class Lifecycle(RuleBasedStateMachine):
         skipped += ["already due" for job in pending if job.is_due and "ids" in conditions]
         self.run_command(self.client.run_now, conditions, jobs, skipped)
         for job in jobs:
+            job.has_eta = False
             self.model.publish(job)
 
     @precondition(lambda self: self.model.select({}, "pending"))
@@ -349,7 +350,7 @@ class Lifecycle(RuleBasedStateMachine):
     @rule(call=st.sampled_from(("purge", "delete")))
     def purge(self, call):
         pending = self.model.select({"queue": "jobs"}, "pending")
-        jobs = [job for job in pending if job.is_due or not self.worker]
+        jobs = [job for job in pending if not (job.has_eta and self.worker)]
         with self.app.connection_for_write() as connection:
             queue = self.app.amqp.queues["jobs"].bind(connection.default_channel)
             if call == "purge":
@@ -433,8 +434,8 @@ class Lifecycle(RuleBasedStateMachine):
         assert state in self.model.results[task_id], f"Celery's state of {task_id}"
         self.model.results[task_id] = {state}
         for scope in [{}, {"tenant": "acme"}] if self.has_tenants else [{}]:
-            expected = self.model.find_newest({"ids": [task_id], **scope}) or [None]
-            assert describe(self.client.get_job(task_id, **scope)) in list(map(describe, expected))
+            expected = self.model.find_newest({"ids": [task_id], **scope})
+            assert describe(self.client.get_job(task_id, **scope)) == describe(expected)
 
 
 def get_tenant(publication):

@@ -304,11 +304,11 @@ LIFECYCLE_MUTATIONS = {
         "broker/lua/jobs/_reservations.lua", "superseded.mark_earlier(reservation)"
     ),
     "oldest-job-speaks-for-the-id": Mutation(
-        "admin/client.py", "job.sent_at or 0,", "-(job.sent_at or 0),"
+        "admin/client.py", "finished_at, published_at,", "finished_at, -published_at,"
     ),
     "ignored-job-succeeds": Mutation("execution/delivery.py", '"ignored"', '"succeeded"'),
     "purge-deletes-scheduled-jobs": Mutation(
-        "publishing/hidden_jobs.py", "store.purge_due(", "store.purge("
+        "publishing/hidden_jobs.py", "store.purge_backlog(", "store.purge("
     ),
     "deleted-queue-keeps-its-backlog": Mutation(
         "publishing/hidden_jobs.py", "0 if if_empty else _purge(channel, queue)", "0"

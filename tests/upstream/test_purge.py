@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 from kombu import Connection, Queue
@@ -153,7 +154,7 @@ def test_reminders_are_spared_beside_a_busy_worker_and_deleted_without_one(
 
 @pytest.mark.parametrize("removal", REMOVALS)
 @pytest.mark.parametrize("fair_share", [False, True])
-def test_a_job_that_is_not_due_stays_although_no_slot_has_seen_it(
+def test_a_job_with_an_eta_stays_although_it_is_due_or_no_slot_has_seen_it(
     app, clock, send, log, make_worker, removal, fair_share
 ):
     app.conf.broker_transport_options = {"global_keyprefix": "app:"}
@@ -166,12 +167,12 @@ def test_a_job_that_is_not_due_stays_although_no_slot_has_seen_it(
         worker.run_sidecar()
         send("flood", tenant="acme")
         send(name, countdown=5, tenant="acme")
-        send("flood", countdown=1, priority=3)
+        send("flood", priority=3)
     clock.advance(2)
     REMOVALS[removal](app)
     worker.finish()
     worker.run_for(clock, 4)
-    assert log.read() == ["busy", "seen", "sorted", "new"]
+    assert log.read() == ["busy", "due", "seen", "sorted", "new"]
 
 
 @pytest.mark.parametrize("tenants", [0, 1, 150])
@@ -254,3 +255,17 @@ def test_deleting_a_queue_deletes_its_backlog_unless_it_must_be_empty(app):
     assert Client(app).get_backlog("jobs").total == 4
     delete(app)
     assert Client(app).get_backlog("jobs").total == 0
+
+
+def test_a_reminder_that_has_come_due_beside_busy_slots_is_spared(
+    app, send, log, start_worker, stock
+):
+    start_worker(stock=stock)
+    due_at = time.time() + 5
+    send("reminder", countdown=4)
+    send("busy", "jobs", "work", 600, task_id="busy")
+    assert log.wait(1) == ["busy"]
+    wait_until(lambda: time.time() > due_at, "the reminder is due")
+    assert not app.control.purge()
+    app.control.terminate("busy")
+    assert log.wait(2) == ["busy", "reminder"]

@@ -15,7 +15,7 @@ from typing import Any
 from celery import Celery
 
 from celery_strategies.admin.connection import import_task_names
-from celery_strategies.admin.jobs.operation import MAX_ATTEMPTS, Operation, ProgressCallback
+from celery_strategies.admin.jobs.operation import Operation, ProgressCallback
 from celery_strategies.admin.jobs.search import Search
 from celery_strategies.admin.models import CancelResult, Job, JobSelector
 from celery_strategies.admin.snapshot import UNFINISHED_STATES, JobState
@@ -39,6 +39,8 @@ TERMINATION_TIMEOUT = 5.0
 SUCCESSOR_TIMEOUT = 1.0
 #: Seconds between two looks at such jobs.
 POLL_INTERVAL = 0.02
+#: For how long a cancel follows jobs that keep changing, such as the steps of a fast chain.
+SEARCH_AGAIN_SECONDS = 5.0
 #: Seconds after which workers report a cancelled job, if the command has not confirmed its own report.
 CLAIM_SECONDS = 30
 
@@ -104,17 +106,21 @@ class Cancellation(Operation):
     def _edit_selected(self) -> None:
         """Search until no job has got away. Unlike other operations, this one follows a job that starts."""
         try:
-            for _ in range(MAX_ATTEMPTS):
-                self._escaped = set()
-                super()._edit_selected()
-                if not self.search.selector.ids:
-                    self._apply(self._plan(self.search.iter_running()))
-                if not self._escaped:
-                    break
+            self._search_once()
+            deadline = time.monotonic() + SEARCH_AGAIN_SECONDS
+            while self._escaped and time.monotonic() < deadline:
                 self.search.forget_queues()  # An operator may have moved the job to a new one.
-            self._skipped["changed during the search, so run the command again"] = self._escaped
+                self._search_once()
+            if self._escaped:
+                self._skipped["changed during the search, so run the command again"] = self._escaped
         finally:
             self._reporter.close()
+
+    def _search_once(self) -> None:
+        self._escaped = set()
+        super()._edit_selected()
+        if not self.search.selector.ids:
+            self._apply(self._plan(self.search.iter_running()))
 
     def _apply(self, edits: Sequence[tuple[Job, Edit]]) -> list[Job]:
         if on_stock := [job for job, _ in edits if _is_on_stock_worker(job)]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import partial
@@ -104,32 +103,27 @@ class OperatorStore(Store):
         """Return whether a queue has a worker, even one that is stopping, or dead and not yet recovered."""
         return bool(self.run_script("has_worker", queue))
 
-    def purge_due(
+    def purge_backlog(
         self,
         queue: str,
         priorities: Collection[int] = ALL_PRIORITIES,
         batch_size: int = PURGE_BATCH_SIZE,
     ) -> int:
-        """Like :meth:`purge`, but spare the jobs that are not due yet, and those that have yielded or backed off."""
-        now_ms = time.time() * 1000
+        """Like :meth:`purge`, but spare the jobs that have an ETA, and those that have yielded or backed off."""
         total = 0
         for _ in range(MAX_PURGE_PASSES):
             self.return_jobs()
-            deleted = sum(self._purge_due_in_batches(queue, priorities, now_ms, batch_size))
+            deleted = sum(self._purge_backlog_in_batches(queue, priorities, batch_size))
             if not deleted:
                 break
             total += deleted
         return total
 
-    def _purge_due_in_batches(
-        self, queue: str, priorities: Iterable[int], now_ms: float, batch_size: int
+    def _purge_backlog_in_batches(
+        self, queue: str, priorities: Iterable[int], batch_size: int
     ) -> Iterator[int]:
         """Read each waiting job once, in the direction in which workers move them. Yield the numbers deleted."""
-        run = partial(self.run_script, "purge_due", queue, now_ms)
-        read = batch_size
-        while read:
-            deleted, read = run(batch_size, "scheduled")
-            yield deleted
+        run = partial(self.run_script, "purge_backlog", queue)
         for priority in priorities:
             left = self.connection.execute("LLEN", self.keys.kombu_list(queue, priority))
             while left:

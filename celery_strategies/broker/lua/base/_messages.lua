@@ -81,6 +81,12 @@ function messages.read_task(envelope)
   return type(task) == 'string' and require('text').cut(task, constants.MAX_TASK_NAME_BYTES) or ''
 end
 
+-- Return when a job or its workflow was first published (Unix seconds), or nil.
+function messages.read_first_sent_at(envelope)
+  local properties = envelope.properties
+  return tonumber(properties[constants.FIRST_SENT_AT_PROPERTY]) or tonumber(properties[constants.SENT_AT_PROPERTY])
+end
+
 -- Return the Unix time in milliseconds of a header, or nil if it does not match ISO_PATTERN.
 function messages.parse_time(value)
   local year, month, day, hour, minute, second, sign, zone_hours, zone_minutes = tostring(value):match(ISO_PATTERN)

@@ -90,7 +90,7 @@ function finished.keep(job, kind, max_succeeded)
   finished.trim(job.queue, max_succeeded)
 end
 
--- Replace a job's message with one that has only the job's id, its time of publication, and the named headers. Returns
+-- Replace a job's message with one that has only the job's id, its times of publication, and the named headers. Returns
 -- the size of that.
 function finished.strip(job, envelope, names)
   local headers = { id = jobs.get_id(job) }
@@ -103,8 +103,11 @@ function finished.strip(job, envelope, names)
       headers[name] = value
     end
   end
-  local sent_at = tonumber(envelope.properties[constants.SENT_AT_PROPERTY])
-  local properties = { [constants.SENT_AT_PROPERTY] = sent_at and tostring(sent_at) }
+  local properties = {}
+  for _, name in ipairs({ constants.SENT_AT_PROPERTY, constants.FIRST_SENT_AT_PROPERTY }) do
+    local time = tonumber(envelope.properties[name])
+    properties[name] = time and tostring(time)
+  end
   local message = cjson.encode({ body = '', headers = headers, properties = properties })
   jobs.set_message(job, message)
   job.unique, job.properties, job.merged, job.redelivered_at = nil, nil, nil, nil

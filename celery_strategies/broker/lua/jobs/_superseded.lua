@@ -29,12 +29,12 @@ function superseded.unwatch(job)
   call('ZREM', keys.failed_ids, get_prefix(job) .. job.ref)
 end
 
--- Return a job's task, and the time of its publication if that is known.
+-- Return a job's task, and the time of its first publication if that is known. A retry makes no job newer.
 local function describe(job)
   local message = jobs.get_message(job)
   local envelope = messages.decode(message)
   budget.spend(message)
-  return messages.read_task(envelope), tonumber(envelope.properties[constants.SENT_AT_PROPERTY])
+  return messages.read_task(envelope), messages.read_first_sent_at(envelope)
 end
 
 -- Mark the earlier jobs that have the same id, task and tenant as a reserved job that has succeeded.

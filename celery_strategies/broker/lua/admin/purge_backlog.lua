@@ -1,7 +1,6 @@
--- Delete a batch of a queue's waiting jobs, but spare those that a stock worker would hold: the jobs that are not due
--- yet, and those that have yielded or backed off. Their unique keys stay too.
--- ARGV: prefix, queue, the caller's time (Unix ms), batch size, then where to look, which is one of:
---   'scheduled'
+-- Delete a batch of a queue's waiting jobs, but spare those that a stock worker would hold: the jobs with an ETA or a
+-- debounce delay, even if they are due, and those that have yielded or backed off. Their unique keys stay too.
+-- ARGV: prefix, queue, batch size, then where to look, which is one of:
 --   'list', priority
 --   'subqueues', priority, the lowest score to read in the first subqueue, subqueue, ...
 -- Returns: {jobs deleted, jobs read}, or for 'subqueues' {jobs deleted, subqueues done, the next lowest score}
@@ -9,14 +8,12 @@
 local budget = require('budget')
 local jobs = require('jobs')
 local messages = require('messages')
-local scheduled = require('scheduled')
 local subqueues = require('subqueues')
 local unique = require('unique')
 
-local queue, place, priority = ARGV[2], ARGV[5], ARGV[6]
-local now_ms = tonumber(ARGV[3])
-local batch_size = tonumber(ARGV[4])
-local FIRST_SUBQUEUE = 8
+local queue, place, priority = ARGV[2], ARGV[4], ARGV[5]
+local batch_size = tonumber(ARGV[3])
+local FIRST_SUBQUEUE = 7
 
 local deleted = 0
 local read = 0
@@ -41,10 +38,10 @@ local function has_started(properties)
   return is_set(properties[constants.CHECKPOINT_PROPERTY]) or is_set(properties[models.BACKOFF_SINCE_PROPERTY])
 end
 
--- Return whether a decoded message must stay. An ETA in a format that only Python reads may be in the future.
+-- Return whether a decoded message must stay.
 local function is_spared(envelope)
-  local eta = envelope.headers.eta
-  return is_set(eta) and (messages.parse_time(eta) or math.huge) > now_ms or has_started(envelope.properties)
+  local properties = envelope.properties
+  return is_set(envelope.headers.eta) or is_set(properties[constants.DUE_AT_PROPERTY]) or has_started(properties)
 end
 
 -- Delete a job that has left its place. One from Kombu's list has no record.
@@ -94,15 +91,12 @@ local function purge_subqueue(subqueue, lowest)
   return lowest
 end
 
-if place == 'scheduled' then
-  read = scheduled.drain(queue, now_ms, batch_size, delete)
-  return { deleted, read }
-elseif place == 'list' then
+if place == 'list' then
   purge_list()
   return { deleted, read }
 end
 for i = FIRST_SUBQUEUE, #ARGV do
-  local lowest = purge_subqueue(ARGV[i], i == FIRST_SUBQUEUE and ARGV[7] or '-inf')
+  local lowest = purge_subqueue(ARGV[i], i == FIRST_SUBQUEUE and ARGV[6] or '-inf')
   subqueues.unlist_if_empty(queue, priority, ARGV[i])
   if lowest then
     return { deleted, i - FIRST_SUBQUEUE, lowest }
