@@ -50,6 +50,7 @@ calls = st.fixed_dictionaries(
         "shape": st.sampled_from(("plain", "scheduled", "chain")),
     }
 )
+mostly_true = st.sampled_from((True, True, True, False))
 #: Commands aim at a job that exists, by some of its fields. Random selectors would rarely match anything.
 indexes = st.integers(0, 5)
 fields = st.sampled_from(("ids", "ids tenant", "ids task", "tenant", "task", "queue", ""))
@@ -93,7 +94,7 @@ class Lifecycle(RuleBasedStateMachine):
         if self.worker and (not destination or self.worker.name in destination):
             self.worker.control(command, **arguments)
 
-    @initialize(has_worker=st.booleans(), first_calls=st.lists(calls, min_size=1, max_size=4))
+    @initialize(has_worker=mostly_true, first_calls=st.lists(calls, min_size=1, max_size=4))
     def begin(self, has_worker, first_calls):
         for call in first_calls:
             self.publish(call)
@@ -132,6 +133,16 @@ class Lifecycle(RuleBasedStateMachine):
         job = self.pick(index)
         call = {"task_id": job.id, "task": job.task, "tenant": tenant or job.tenant}
         self.publish({**call, "shape": "plain"})
+
+    @precondition(lambda self: self.model.select({}, "running"))
+    @rule(index=indexes, ending=st.sampled_from(ENDINGS))
+    def fail_and_publish_again(self, index, ending):
+        """Random steps would rarely get this far."""
+        old = self.pick(index, "running")
+        self.end_job(index, "raise")
+        self.publish({"task_id": old.id, "task": old.task, "tenant": old.tenant, "shape": "plain"})
+        self.agrees_with_the_model()
+        self.end_all_jobs([ending] * SLOTS)
 
     def get_signature(self, job):
         self.uses_of_id[job.id] += 1
@@ -176,7 +187,7 @@ class Lifecycle(RuleBasedStateMachine):
             self.clock.advance(0.01)
 
     @precondition(lambda self: self.worker)
-    @rule(ending=st.sampled_from(ENDINGS), restart=st.booleans())
+    @rule(ending=st.sampled_from(ENDINGS), restart=mostly_true)
     def stop_worker(self, ending, restart):
         self.end_all_jobs([ending] * SLOTS)
         self.worker.stop()
@@ -458,7 +469,7 @@ def test_each_call_does_what_the_table_says(app, clock, kind):
     options = settings(
         max_examples=SEQUENCES or QUICK_SEQUENCES,
         derandomize=not SEQUENCES,
-        stateful_step_count=25,
+        stateful_step_count=20,
         phases=[Phase.generate] if "LIFECYCLE_NO_SHRINK" in os.environ else list(Phase),
         database=None,
         deadline=None,
