@@ -97,8 +97,7 @@ class Model:
 
     def store_result(self, job: Job, state: str) -> None:
         """Celery keeps one result for each id, and never replaces a success."""
-        if self.results[job.id] != {"SUCCESS"}:
-            self.results[job.id] = {state}
+        self.results[job.id] = {old if old == "SUCCESS" else state for old in self.results[job.id]}
 
     # What users do
 

@@ -164,7 +164,7 @@ class Search:
                 That is the default for UUIDs, which rarely repeat.
         """
         if find_all is None:
-            find_all = not all(map(UUID_PATTERN.fullmatch, task_ids))
+            find_all = _may_repeat(task_ids)
         missing = set(task_ids)
         found: dict[object, Job] = {}
         for job in self._look_everywhere(missing, find_all):
@@ -189,8 +189,9 @@ class Search:
                         return
 
         searched = {job.queue for job in with_record}
-        if missing or find_all:
+        if missing or _may_repeat(task_ids):
             searched.update(self._find_queues(max_keys=-1))
+        if missing or find_all:
             yield from read_lists(searched)
         # Finding the queues that only producers know takes a scan of all keys, so those come last.
         if missing and (others := set(self.queues) - searched):
@@ -460,6 +461,11 @@ class StoreSearch:
     def _configured_header(self) -> str | None:
         """The header that names tenants by the app's settings, which is the same for all queues."""
         return build_queue_options(Queue(), read_settings(self.app.conf)[0]).tenant_header
+
+
+def _may_repeat(task_ids: Iterable[str]) -> bool:
+    """Return whether any of some ids is the app's own making, and not a UUID as Celery generates them."""
+    return not all(map(UUID_PATTERN.fullmatch, task_ids))
 
 
 def _having_ids(jobs: Iterable[StoredJob], ids: Collection[str]) -> list[StoredJob]:
