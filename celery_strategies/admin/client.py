@@ -249,7 +249,7 @@ class Client:
             return not job.finished_at, published_at, job.since or 0
 
         candidates.sort(key=get_precedence)
-        found = {job.id: job for job in candidates if not job.is_superseded}
+        found = {job.id: job for job in candidates if selector.fingerprint or not job.is_superseded}
         jobs = add_custom_states(self.app, list(found.values()), deadline - time.monotonic())
         return {job.id: job for job in jobs}
 
@@ -288,6 +288,7 @@ class Client:
         *,
         queue: str | None = None,
         tenant: str | None = None,
+        fingerprint: str | None = None,
         timeout: float = math.inf,
         snapshot: Snapshot | None = None,
     ) -> Explanation:
@@ -297,15 +298,17 @@ class Client:
             task_id: The id of the job.
             queue: Search only this queue.
             tenant: Explain the job of this tenant, if several tenants use the id.
+            fingerprint: Explain the job with this `Job.fingerprint`, even if it is not the newest.
             timeout: Seconds after which to raise TimeoutError.
             snapshot: A recent one, which saves taking another.
 
         Raises:
             JobNotFoundError: Neither the broker nor the result backend knows the id.
         """
-        selector = JobSelector(ids=[task_id])
-        selector = selector.replace(queue=queue) if queue else selector
-        selector = selector.replace(tenant=tenant) if tenant else selector
+        scope: dict[str, Any] = {"queue": queue, "tenant": tenant, "fingerprint": fingerprint}
+        selector = JobSelector(
+            ids=[task_id], **{name: value for name, value in scope.items() if value}
+        )
         for job in self._find_jobs(selector, timeout, thorough=timeout == math.inf).values():
             if not snapshot or any(each.unlisted for each in snapshot.queues.values()):
                 snapshot = self.get_snapshot(tenant=job.tenant)
@@ -418,6 +421,8 @@ class Client:
                 return "broadcast"
             if job.stored.record and job.stored.record.fields["failure"].get("redacted"):
                 return "kept without arguments"
+            if job.is_superseded:
+                operation.warnings["superseded: a later job with the same id has succeeded"] += 1
             if warning := rejoin_chord(self.app, job, dry_run=dry_run):
                 operation.warnings[warning] += 1
             replacement = rewrite_message(
@@ -522,7 +527,7 @@ class Client:
         dry_run: bool = False,
         on_progress: ProgressCallback | None = None,
     ) -> CancelResult:
-        """Cancel jobs. They end as `REVOKED`, and the chords of which they are members fail.
+        """Cancel jobs. They end as `REVOKED` unless a running one succeeds, and their chords fail.
 
         A waiting job is removed, and `task_revoked` is sent here. A running job stops at its next `checkpoint()`, and
         runs to its end if it has none. It then counts as succeeded if it returns, and otherwise as cancelled. Either

@@ -114,6 +114,11 @@ class Job:
     is_custom_state_unknown: bool = False
 
     @property
+    def fingerprint(self) -> str:
+        """Tells the job from others with the same id. It changes when the job retries, moves or succeeds."""
+        return self.stored.fingerprint[:12]
+
+    @property
     def since(self) -> float | None:
         """When the job's age began: at its end, else its start or its yield, else its publication."""
         return self.finished_at or self.started_at or self.yielded_at or self.sent_at
@@ -139,6 +144,7 @@ class JobSelector:
         task: A task name, in which `*` matches any text.
         tenant: A tenant or group.
         ids: Any of these ids.
+        fingerprint: That of a `Job`. Add it to the id to select one job among several that have it.
         root_id: The id of the first job of a workflow: of a chain, or the jobs that a job has published. A group
             or chord that no job has published has no root, so pass the id of its `GroupResult`.
         arguments: Words that all occur in the job's arguments as Celery logs them, or in its task's name, in any case.
@@ -159,6 +165,7 @@ class JobSelector:
     task: str | None = None
     tenant: str | None = None
     ids: Collection[str] | None = None
+    fingerprint: str | None = None
     root_id: str | None = None
     arguments: str | None = None
     error: str | None = None
@@ -227,6 +234,7 @@ class JobSelector:
             self.queue in (None, job.queue)
             and self.tenant in (None, job.tenant)
             and self.root_id in (None, job.root_id, job.group_id)
+            and (self.fingerprint is None or self.fingerprint == job.fingerprint)
             and self.worker in (None, job.worker)
             and (self.states is None or job.state in self.states)
             and (self.ids is None or job.id in self.ids)

@@ -64,7 +64,7 @@ def doctor(context: CLIContext, as_json: bool) -> None:
 @click.command()
 @pass_client
 def repair(client: Client) -> None:
-    """Recover jobs that became unreachable because Redis keys were deleted."""
+    """Recover jobs that became unreachable because Redis keys were deleted, and clean up deleted queues."""
     with show_progress("Scanning keys"):
         problems = client.repair()
     for problem in problems:

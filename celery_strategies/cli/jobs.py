@@ -297,7 +297,7 @@ def move(client: Client, to: str, create: bool, **options: Any) -> None:
 )
 @operation_options
 def cancel(client: Client, terminate: bool, **options: Any) -> None:
-    """Remove jobs that wait, and stop those that run. They end as REVOKED.
+    """Remove jobs that wait, and stop those that run. They end as REVOKED, unless a running job succeeds.
 
     A running job stops at its next checkpoint. A job that never calls checkpoint() runs on, unless it is terminated.
     """

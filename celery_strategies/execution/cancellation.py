@@ -91,7 +91,9 @@ def announce_cancellation(app: Celery, request: Any, dispatcher: EventDispatcher
         dispatcher.send("task-revoked", uuid=str(request.id), **fields)
 
 
-def report_cancellation(app: Celery, job: CancelledJob, dispatcher: EventDispatcher | None) -> None:
+def report_cancellation(
+    app: Celery, job: CancelledJob, dispatcher: EventDispatcher | None, hostname: str | None
+) -> None:
     """Store and announce a cancellation that has waited in Redis. A message that is not verified triggers nothing.
 
     Raises:
@@ -100,6 +102,7 @@ def report_cancellation(app: Celery, job: CancelledJob, dispatcher: EventDispatc
     if (verified := read_request(app, job.message)) is None:
         return
     _, request = verified
+    request.hostname = hostname
     backend = get_backend(app, request)
     has_workflow = request.chain or request.chord or request.callbacks
     # A later job with this id may have run meanwhile, and not every backend protects its result.
@@ -110,12 +113,15 @@ def report_cancellation(app: Celery, job: CancelledJob, dispatcher: EventDispatc
 
 
 def report_job(
-    app: Celery, job: Failure | CancelledJob, dispatcher: EventDispatcher | None
+    app: Celery,
+    job: Failure | CancelledJob,
+    dispatcher: EventDispatcher | None,
+    hostname: str | None = None,
 ) -> Disposal:
     """Report a job that ``Store.claim_report`` has returned, and return what becomes of its record."""
     if isinstance(job, Failure):
         return report_failure(app, job, dispatcher)
-    report_cancellation(app, job, dispatcher)
+    report_cancellation(app, job, dispatcher, hostname)
     return Disposal.DELETE
 
 

@@ -157,7 +157,7 @@ class TaskConsumer(StrategyConsumerMixin):
         self.runner.apply(command)
 
     def _report_job(self, job: Failure | CancelledJob) -> Disposal:
-        return report_job(self.runner.app, job, self.runner.event_dispatcher)
+        return report_job(self.runner.app, job, self.runner.event_dispatcher, self.runner.hostname)
 
     def _on_slot_idle(self) -> None:
         self.runner.flush_events()

@@ -12,7 +12,17 @@ from celery_strategies.admin import JobSelector
 from celery_strategies.admin.formatting import parse_duration
 
 #: The URL parameters that select jobs. Those of ``LIST_FILTERS`` can be repeated.
-TEXT_FILTERS = ("queue", "task", "tenant", "root_id", "arguments", "error", "reason", "worker")
+TEXT_FILTERS = (
+    "queue",
+    "task",
+    "tenant",
+    "root_id",
+    "arguments",
+    "error",
+    "reason",
+    "worker",
+    "fingerprint",
+)
 AGE_FILTERS = ("older_than", "newer_than")
 LIST_FILTERS = {"state": "states", "id": "ids"}
 

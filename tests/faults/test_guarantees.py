@@ -155,14 +155,14 @@ def test_a_terminated_job_keeps_its_slot_until_its_outcome_is_stored(
     assert not get_failure_reasons(redis)
 
 
-def test_a_terminated_job_whose_outcome_cannot_be_stored_is_kept(redis, app, start, log):
+def test_a_terminated_job_whose_outcome_cannot_be_stored_is_reported_later(redis, app, start, log):
     worker = start(pool="gevent")
     wait_until(lambda: app.control.ping([worker.name]), "remote control is ready")
     job = app.send_task("hang_with_failing_revoke")
     log.wait(1)
     app.control.revoke(job.id, terminate=True)
-    reasons = wait_until(lambda: get_failure_reasons(redis), "the job is a failed job")
-    assert reasons == ["cannot record the outcome: terminated"]
+    wait_until(lambda: job.state == "REVOKED", "a slot has reported the job")
+    assert get_failure_reasons(redis) == []
 
 
 # G2

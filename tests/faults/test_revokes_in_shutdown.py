@@ -64,6 +64,7 @@ def test_the_only_worker_stores_revokes_and_terminates_jobs(app, broker, start_w
     worker = start_worker(project=PROJECT, slots=2, pool=pool)
     log.wait(2)
     begin_shutdown(worker, broker)
+    wait_until(lambda: not broker.client.exists("strategies:{jobs}:consumers"), "Redis knows of it")
     send_job(app, "waits", task)
 
     app.control.add_consumer("reports")

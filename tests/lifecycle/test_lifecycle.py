@@ -273,6 +273,16 @@ class Lifecycle(RuleBasedStateMachine):
         self.read_signals()
         assert not set(pending) & set(self.model.unannounced), "the caller sends task_revoked"
 
+    @precondition(lambda self: self.model.select({}, "running"))
+    @rule(index=indexes, fields=fields, ending=st.sampled_from(("crash", *ENDINGS)))
+    def cancel_and_end(self, index, fields, ending):
+        """Random steps would rarely let a cancelled job end in each way."""
+        self.cancel(index, fields, terminate=False)
+        if ending != "crash":
+            self.end_all_jobs([ending] * SLOTS)
+        elif self.can_report_crash():
+            self.crash_worker()
+
     @precondition(lambda self: self.model.select({}, "failed"))
     @rule(index=indexes, fields=fields)
     def retry(self, index, fields):

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from celery_strategies import Client
 from celery_strategies.admin import Client, Retention
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.jobs import cancel
@@ -112,7 +113,7 @@ def test_purging_a_tenant_keeps_its_failed_jobs_and_other_tenants(
     send_for_tenants({"acme": 4})
     fail_next("ValueError")
     send_for_tenants({"bolt": 1})
-    purge = find_action(client, "tenant?name=acme", "Purge")
+    purge = find_action(client, "tenant?name=acme", "Delete jobs")
     assert "3 jobs would be deleted" in client.read(purge)
     assert client.post(purge) == "3 jobs deleted"
     left = [(job.tenant, job.state) for job in Client(app).list_jobs().jobs]
@@ -231,9 +232,24 @@ def test_an_action_on_a_row_spares_another_tenants_job_with_the_same_id(client, 
     for tenant in ("acme", "bolt"):
         send(tenant, task_id="row-1", tenant=tenant)
     ticked = client.get("change-jobs?verb=cancel&scope=selected&id=row-1")
-    assert "several tenants have a job row-1" in ticked.text
+    assert "2 jobs have the id row-1" in ticked.text
     assert client.post(find_action(client, "job?id=row-1&tenant=acme", "Cancel")).startswith(
         "1 job cancelled"
     )
     [row] = client.read_rows("jobs")
     assert "bolt" in row
+
+
+def test_a_superseded_failure_keeps_its_page_and_is_retried_alone_with_a_warning(
+    client, app, make_worker
+):
+    worker = make_worker()
+    for arguments in ([1, "a"], [1, "b"], [1, 1]):
+        app.tasks["add"].apply_async(arguments, task_id="row-1")
+        worker.drain()
+    older = Client(app).list_jobs().jobs[-1]
+    page = f"job?id=row-1&fingerprint={older.fingerprint}"
+    assert "TypeError" in client.read(page)
+    dialog = client.read(find_action(client, page, "Retry"))
+    assert "1 job would be retried" in dialog
+    assert "1 job superseded" in dialog

@@ -136,7 +136,7 @@ def test_names_cannot_inject_html(
         page.wait_for_text("<script>hacked=1</script><img src=x")
         assert page.browser.find_elements("css selector", "body script, img[onerror]") == []
     wait_until(lambda: evil in page.browser.execute_script(READ_LEGEND))
-    page.click("Purge")
+    page.click("Delete jobs")
     page.click("Delete")
     page.wait_for_text("2 jobs deleted")
     assert page.browser.execute_script("return typeof hacked") == "undefined"

@@ -7,6 +7,7 @@ checkboxes, ``start_over`` and ``terminate``, are in the body of the POST.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
@@ -54,7 +55,7 @@ JOB_ACTIONS = {
     "cancel": JobAction(
         "Cancel",
         "cancelled",
-        "They end as REVOKED. This cannot be undone.",
+        "They end as REVOKED, unless a running job succeeds. This cannot be undone.",
         UNFINISHED_STATES,
     ),
     "delete": JobAction(
@@ -110,21 +111,21 @@ def _parse_request() -> tuple[str, JobSelector]:
     return verb, build_selector(filters)
 
 
-def _refuse_shared_ids(client: Client, selector: JobSelector) -> None:
-    """Raise ValueError if a ticked row would also select the job of another tenant."""
-    tenants: dict[str, str | None] = {}
-    for job in [] if selector.tenant else client.list_jobs(selector, limit=None).jobs:
-        if tenants.setdefault(job.id, job.tenant) != job.tenant:
+def _refuse_shared_ids(client: Client, selector: JobSelector, action: JobAction) -> None:
+    """Raise ValueError if a ticked row would select more jobs than its own, since a checkbox sends only the id."""
+    jobs = client.list_jobs(selector, limit=None).jobs
+    for task_id, count in Counter(job.id for job in jobs if job.state in action.states).items():
+        if count > 1:
             raise ValueError(
-                f"several tenants have a job {job.id}. Filter the list by tenant first"
+                f"{count} jobs have the id {task_id}. Use a job's own buttons, or narrow the list by tenant or state"
             )
 
 
 def _run(verb: str, selector: JobSelector, *, dry_run: bool) -> OperationResult:
     """Call the verb's method."""
     with get_dashboard().open_client() as client:
-        if request.args["scope"] == "selected":
-            _refuse_shared_ids(client, selector)
+        if request.args["scope"] == "selected" and not selector.fingerprint:
+            _refuse_shared_ids(client, selector, JOB_ACTIONS[verb])
         if verb == "move":
             return client.move(selector, request.args["to"], dry_run=dry_run)
         if verb == "retry":

@@ -44,7 +44,7 @@ def list_jobs() -> Response:
 
 @blueprint.get("/job")
 def show_job() -> Response:
-    """Show the job ``id``, and why it waits. ``queue`` and ``tenant`` narrow the search."""
+    """Show the job ``id``, and why it waits. ``queue``, ``tenant`` and ``fingerprint`` narrow the search."""
     dashboard, job_id = get_dashboard(), request.args.get("id", "").strip()
     if not job_id:
         raise ValueError("a job id is required")
@@ -56,6 +56,7 @@ def show_job() -> Response:
                 job_id,
                 queue=request.args.get("queue"),
                 tenant=request.args.get("tenant"),
+                fingerprint=request.args.get("fingerprint"),
                 timeout=SEARCH_TIMEOUT,
                 snapshot=get_snapshot(),
             )
