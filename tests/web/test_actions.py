@@ -8,7 +8,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from celery_strategies import Client
 from celery_strategies.admin import Client, Retention
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.jobs import cancel
