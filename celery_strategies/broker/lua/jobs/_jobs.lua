@@ -86,11 +86,6 @@ function jobs.find(task_id)
   return found
 end
 
--- Return whether the job with a reference may share its task id with another. Most jobs do not.
-function jobs.may_share_id(ref)
-  return ref:find('\0', 1, true) or call('ZLEXCOUNT', keys.repeats, '[' .. ref .. '\0', '(' .. ref .. '\1') > 0
-end
-
 -- Return a job's task id.
 function jobs.get_id(job)
   return job.ref:match('^%Z*')

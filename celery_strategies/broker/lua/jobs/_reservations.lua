@@ -26,7 +26,7 @@
 -- Until the job is acked early, the worker's hash also has a field that is named by the delivery tag.
 local hooks = require('hooks')
 local jobs = require('jobs')
-local superseded = require_lazily('superseded')
+local superseded = require('superseded')
 
 local reservations = {}
 
@@ -106,7 +106,7 @@ end
 function reservations.end_job(reservation, stats_entry, keep_succeeded)
   hooks.notify('on_ended', reservation)
   local has_succeeded = stats_entry and stats_entry:find('^%d+ succeeded:')
-  if has_succeeded and jobs.may_share_id(reservation.job) then
+  if has_succeeded then
     superseded.mark_earlier(reservation)
   end
   local is_kept = has_succeeded and keep_succeeded and keep_succeeded ~= '0'
