@@ -368,6 +368,16 @@ class Lifecycle(RuleBasedStateMachine):
             else:  # Celery knows one request for each id, as on a stock worker.
                 assert self.uses_of_id[task_id] > 1
 
+    @rule(call=calls, ending=st.sampled_from(ENDINGS))
+    def revoke_next_step_during_deploy(self, call, ending):
+        """Random steps would rarely bring a revoked step to a worker that has not heard of the revoke."""
+        if self.worker:
+            self.stop_worker(ending, restart=False)
+        self.publish({**call, "shape": "chain"})
+        self.agrees_with_the_model()
+        self.revoke(STEP_ID, terminate=False)
+        self.start_worker()
+
     @rule(call=st.sampled_from(("purge", "delete")))
     def purge(self, call):
         pending = self.model.select({"queue": "jobs"}, "pending")
