@@ -56,8 +56,12 @@ def get_reply(deployment: Deployment, command: str, **arguments: Any) -> Any:
 
 @scenario()
 def inspect_worker(deployment: Deployment) -> Any:
-    commands = ("ping", "active_queues", "registered", "active", "reserved", "scheduled", "clock")
+    commands = ("ping", "active_queues", "registered", "active", "reserved", "clock")
     observed = {command: get_reply(deployment, command) for command in commands}
+    # A stock worker lists a job that an earlier scenario has revoked until its ETA. Ours end it at once.
+    revoked = deployment.control("revoked")
+    scheduled = deployment.control("scheduled")
+    observed["scheduled"] = [job for job in scheduled if job["request"]["id"] not in revoked]
     observed["conf"] = deployment.control("conf")
     for name in IGNORED_SETTINGS:
         observed["conf"].pop(name, None)

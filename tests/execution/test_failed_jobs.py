@@ -79,7 +79,8 @@ def test_every_kind_of_failure_is_kept_once(app, jobs, start_worker, pool):
         app.send_task(task, args, headers={"fair_key": "acme"})
     worker = start_worker(project=PROJECT, pool=pool)
     totals = wait_for_attempts(jobs, len(expected) + 6)
-    assert (totals.succeeded, totals.failed, totals.retried) == (2, len(expected) + 2, 2)
+    assert (totals.succeeded, totals.ignored) == (1, 1)
+    assert (totals.failed, totals.retried) == (len(expected) + 2, 2)
     # Before Celery 5.7, a slot first records the failure of the rejected job.
     wait_until(
         lambda: not jobs.list_jobs(JobSelector(task="secret*")).jobs, "the secrets are deleted"

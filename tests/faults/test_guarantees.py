@@ -123,7 +123,7 @@ def test_a_failure_is_reported_once_the_result_backend_is_back(redis, app, start
     backend.client.execute_command("ACL SETUSER default -@write")
     worker = start(result_backend=backend.url, strategies_stale_after=2)
     job = app.send_task("add", (1, 2))
-    worker.wait_for_line("Cannot report the failed job")
+    worker.wait_for_line("Cannot report the end of job")
     backend.client.execute_command("ACL SETUSER default +@write")
     assert "FAILURE" in wait_until(lambda: backend.client.get(f"celery-task-meta-{job.id}"))
     assert "cannot record the outcome" in get_failure_reasons(redis)[0]

@@ -26,7 +26,8 @@ IDLE_CONNECTIONS = BASE_CONNECTIONS + 2
         ("solo", 1, BASE_CONNECTIONS + 1),
         ("threads", 100, BASE_CONNECTIONS + 1),
         ("gevent", 1000, BASE_CONNECTIONS + 1),
-        ("asyncio", 100, BASE_CONNECTIONS + 1),
+        # These jobs raise, so a thread asks Redis whether they were cancelled.
+        ("asyncio", 100, BASE_CONNECTIONS + 2),
     ],
 )
 @pytest.mark.parametrize("events", [(), ("-E",)], ids=["quiet", "events"])
