@@ -263,7 +263,7 @@ class _Collector:
 
     def __init__(self, app: Celery, store: PartitionStore) -> None:
         self.app, self.store = app, store
-        self.reader = MessageReader(store)
+        self.reader = MessageReader(store, with_bodies=False)
         self.now = queries.get_time(store)
         self.overrides = get_overrides(store, self.now)
         self.paused = {each.id for each in self.overrides.values() if each.paused_until}

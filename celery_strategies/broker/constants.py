@@ -48,6 +48,8 @@ OPERATOR_RETRIES_PROPERTY = "operator_retries"
 CRASHES_PROPERTY = "crashes"
 #: The field of a unique or debounced job's envelope that has its ``UniqueClaim``.
 UNIQUE_FIELD = "unique"
+#: Lists of jobs do not read a body that is longer than this, in bytes.
+MAX_LISTED_BODY = 2000
 #: The id of a message that has no task id begins with this.
 DERIVED_ID_PREFIX = "message-"
 #: The message property of a retry, or of a later step of a workflow, with the ``sent_at`` of the first message.
@@ -134,11 +136,13 @@ RETENTION_MAX_JOBS, RETENTION_MAX_AGE = 10_000, 30 * 86_400
 FAILED_SHARE, MIN_FAILED_BYTES, MAX_FAILED_BYTES = 0.1, 500_000, 50_000_000
 #: The default on a server that does not tell its ``maxmemory``. The smallest hosted plans have 25 MB.
 FALLBACK_FAILED_BYTES = 2_500_000
-#: Above this share of ``maxmemory``, failed jobs are dropped to make room for waiting ones.
+#: Above this share of ``maxmemory``, finished jobs are dropped, and backlogs are not sorted: see ``_room.lua``.
 NEARLY_FULL = 0.8
 
 # The bounds of one script call
 
+#: A fetch sorts a list of up to this many messages completely. It leaves most of a longer one to the sidecar.
+SMALL_BACKLOG = 100
 #: The reservations of a stopped or dead worker that one call settles.
 UNREGISTER_BATCH_SIZE = 25
 #: The jobs that one call deletes in a purge.

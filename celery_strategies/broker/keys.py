@@ -70,6 +70,7 @@ TEMPLATES = {
     "evictable": "{<queue>}:evictable",
     "protected": "{<queue>}:protected",
     "stats": "{<queue>}:stats",
+    "lost": "{<queue>}:lost",
     "usage_failures": "{<queue>}:usage_failures",
     "subqueues": "{<queue>}:subqueues:<priority>",
     "loads": "{<queue>}:loads:<priority>",
@@ -180,6 +181,10 @@ class Keys:
     def scheduled(self, queue: str) -> str:
         """Return the key of the sorted set of the jobs that wait for their ETA."""
         return self._build("scheduled", queue)
+
+    def lost(self, queue: str) -> str:
+        """Return the key that counts the jobs of which a worker has found only the reference."""
+        return self._build("lost", queue)
 
     def run_times(self, queue: str) -> str:
         """Return the key of the hash with the mean run times of a queue and its tenants."""

@@ -46,6 +46,8 @@ def check_server(store: Store) -> Iterator[Finding]:
         eviction = EVICTIONS.get(policy.partition("-")[0], "may evict jobs")
         message = f"maxmemory-policy is {policy}: a full Redis {eviction}"
         loses_jobs = info.get("maxmemory") != "0" and policy.startswith("allkeys")
+        if loses_jobs and (evicted := int(info.get("evicted_keys", 0))):
+            message += f". Its count of evicted keys is {evicted:,}, so jobs may already be lost"
         yield Finding("eviction", message, "set it to noeviction", is_error=loses_jobs)
     if "err" in (info.get("rdb_last_bgsave_status"), info.get("aof_last_write_status")):
         yield Finding("disk", "Redis cannot write to disk", "free disk space; see the Redis log")

@@ -25,6 +25,7 @@ from celery_strategies.ipc.control_log import AddQueue, ControlCommand, RemoveQu
 from celery_strategies.ipc.reports import LogReport, ReportWriter
 from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL
 from celery_strategies.sidecar.context import SidecarContext
+from celery_strategies.sidecar.evictions import EvictionMonitor
 from celery_strategies.sidecar.health import answer_probes
 from celery_strategies.sidecar.heartbeat import Heartbeat
 from celery_strategies.sidecar.recoverer import Recoverer
@@ -55,6 +56,7 @@ class Sidecar:
         self.heartbeat = Heartbeat(context)
         self.waker = Waker(context)
         self.recoverer = Recoverer(context)
+        self._evictions = EvictionMonitor(context.store)
         self._duties = [create(context) for create in features.load("sidecar_duties")]
         self._worker = context.table.worker
         self._worker.needs_promotion = True
@@ -180,6 +182,7 @@ class Sidecar:
         pending = list(self.context.control_log.queues)
         if pending:  # A starting worker has none yet.
             self._maintained_at = time.monotonic()
+            self._evictions.check(self._maintained_at)
         while pending:
             stalled_seconds = self.context.store.maintain_queues(pending[:MAINTENANCE_BATCH_SIZE])
             del pending[: len(stalled_seconds)]

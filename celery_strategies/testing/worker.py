@@ -18,6 +18,7 @@ from celery.result import denied_join_result
 from celery.worker import state
 
 from celery_strategies.admin import Client, JobSelector
+from celery_strategies.admin.jobs.search import Search
 from celery_strategies.admin.snapshot import UNSTARTED_STATES
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.queues import is_broadcast
@@ -111,8 +112,9 @@ class Worker:
         """
         settings = read_settings(self._app.conf)[0]
         with closing(Client(self._app)) as client:
-            page = client.list_jobs(JobSelector(states=UNSTARTED_STATES), limit=None)
-        jobs = [read_job(job.stored.raw, job.queue, self._channel, settings) for job in page.jobs]
+            selector = JobSelector(states=UNSTARTED_STATES)
+            found = list(Search(self._app, client.store, selector, with_bodies=True))
+        jobs = [read_job(job.stored.raw, job.queue, self._channel, settings) for job in found]
         jobs.sort(key=lambda job: self._positions.get(job.id, math.inf))
         name = getattr(task, "name", task)
         return [job for job in jobs if name in (None, job.task)]

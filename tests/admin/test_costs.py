@@ -110,3 +110,30 @@ def test_a_page_costs_no_more_beside_four_times_the_tenants(app, redis, fill):  
     (commands, size), (more_commands, larger_size) = costs
     assert more_commands <= commands + 10
     assert larger_size <= 1.1 * size
+
+
+@pytest.mark.parametrize("is_sorted", [True, False])
+def test_lists_and_lookups_read_no_large_bodies(app, redis, send, store, is_sorted):
+    store.set_queue_options("jobs", FAIR)
+    for number in range(5):
+        send("x" * 300_000, task_id=str(number), tenant="acme")
+    while is_sorted and store.classify("test", QueueSpec("jobs")):
+        pass
+    client = Client(app)
+    before = redis.client.info("stats")["total_net_output_bytes"]
+    jobs = client.list_jobs().jobs
+    assert client.get_position("4") == client.get_snapshot().queues["jobs"].counts.waiting == 5
+    assert redis.client.info("stats")["total_net_output_bytes"] - before < 300_000
+
+    selector = JobSelector(ids=["2"], fingerprint=jobs[2].fingerprint)
+    assert client.move(selector, "other", create=True).changed == 1
+    assert len(redis.client.lindex("other", 0)) > 300_000
+    assert client.delete(JobSelector(ids=["3"], fingerprint=jobs[3].fingerprint)).changed == 1
+
+
+@pytest.mark.parametrize("method", ["cancel", "delete", "retry", "run_now"])
+def test_a_command_by_id_does_not_scan_a_large_database(app, redis, method):
+    redis.client.mset({f"celery-task-meta-{number}": "" for number in range(3000)})
+    redis.client.config_resetstat()
+    assert getattr(Client(app), method)(JobSelector(ids=["gone"])).unchanged_ids == ["gone"]
+    assert "cmdstat_scan" not in redis.client.info("commandstats")

@@ -14,12 +14,11 @@ from celery_strategies.broker.constants import DUE_BELOW
 from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.broker.operations.audit import iter_audit_log
 from celery_strategies.broker.operations.browse import MAX_BATCH_BYTES, MessageReader
-from celery_strategies.broker.operations.editing import adopt
-from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH, get_kombu_lists
+from celery_strategies.broker.operations.queries import get_kombu_lists
 from celery_strategies.errors import StrategiesError
 from tests.support.waiting import wait_until
 
-COUNT = 3 * MAX_EDITED_LENGTH
+COUNT = 3000
 UNWANTED = JobSelector(queue="jobs", task="unwanted")
 WANTED = [number for number in range(COUNT) if number % 3]
 
@@ -119,25 +118,42 @@ def test_a_killed_move_loses_and_doubles_nothing_and_can_be_repeated(
     assert fetch() == WANTED
 
 
-def test_repeating_a_killed_edit_returns_the_rest_to_where_stock_workers_see_them(
-    app, redis, store
-):
-    redis.client.lpush("jobs", *map(build_message, range(COUNT)))
-    adopt(store, "jobs", 0, COUNT)
-    assert Client(app).delete(UNWANTED).changed == COUNT // 3
-    assert [get_number(raw) for raw in reversed(redis.client.lrange("jobs", 0, -1))] == WANTED
-
-
 @pytest.mark.parametrize(
-    "options", [QueueOptions(single_active=True), QueueOptions(tenant_header="fair_key")]
+    "options",
+    [QueueOptions(), QueueOptions(single_active=True), QueueOptions(tenant_header="fair_key")],
 )
-def test_an_edit_hides_a_long_ordered_or_fair_queue_until_a_rollback(app, redis, store, options):
+def test_an_edit_reads_a_list_once_and_gives_the_other_jobs_no_record(app, redis, store, options):
+    def check_records(_):
+        assert not redis.client.exists("strategies:records")
+
     store.set_queue_options("jobs", options)
-    redis.client.lpush("jobs", *map(build_message, range(COUNT)))
-    assert Client(app).delete(UNWANTED).changed == COUNT // 3
-    assert redis.client.llen("jobs") == 0
-    Client(app).roll_back("jobs")
+    redis.client.lpush("jobs", *(build_message(number, 1000) for number in range(COUNT)))
+    before = redis.client.info("stats")["total_net_output_bytes"]
+    assert Client(app).delete(UNWANTED, on_progress=check_records).changed == COUNT // 3
+    assert redis.client.info("stats")["total_net_output_bytes"] - before < 1500 * COUNT
     assert [get_number(raw) for raw in reversed(redis.client.lrange("jobs", 0, -1))] == WANTED
+
+
+@pytest.mark.parametrize("disturbance", ["sort", "delete", "return"])
+def test_an_edit_misses_nothing_while_the_list_changes(app, redis, store, disturbance):
+    def disturb(changed):
+        if disturbance == "sort":
+            store.classify("test", QueueSpec("jobs"), batch_size=60)
+        elif disturbance == "return":
+            redis.client.rpush("jobs", build_message(1 - 3 * changed))
+        elif changed > COUNT // 6:
+            Client(app).delete(JobSelector(task="wanted"))
+
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    redis.client.lpush("jobs", *map(build_message, range(COUNT)))
+    assert Client(app).delete(UNWANTED, on_progress=disturb).changed == COUNT // 3
+    assert not Client(app).list_jobs(UNWANTED).jobs
+
+
+def test_an_edit_finds_each_of_many_equal_messages(app, redis):
+    redis.client.lpush("jobs", *(build_message(number % 3) for number in range(COUNT)))
+    assert Client(app).delete(UNWANTED).changed == COUNT // 3
+    assert redis.client.llen("jobs") == len(WANTED)
 
 
 @pytest.mark.parametrize("other", ["delete", "cancel"])
@@ -153,7 +169,7 @@ def test_an_edit_misses_nothing_when_another_one_of_the_same_list_ends(app, redi
     assert [get_number(raw) for raw in reversed(redis.client.lrange("jobs", 0, -1))] == WANTED
 
 
-def test_ctrl_c_returns_the_adopted_jobs_to_where_stock_workers_see_them(app, store, redis):
+def test_ctrl_c_leaves_the_other_jobs_where_stock_workers_see_them(app, store, redis):
     redis.client.lpush("jobs", *map(build_message, range(COUNT)))
 
     def interrupt(changed):

@@ -1,4 +1,7 @@
-"""A ``volatile-*`` policy evicts any key that expires. No job, debounced call, pause or revoke is in such a key."""
+"""A ``volatile-*`` policy evicts any key that expires. No job, debounced call, pause or revoke is in such a key.
+
+An ``allkeys-*`` policy evicts jobs, which is reported.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +9,12 @@ import time
 
 import pytest
 
+from celery_strategies.admin import run_checks
 from celery_strategies.broker.constants import REVOKE_TTL
 from celery_strategies.broker.models import LimitId, QueueSpec, TaskLimit
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
+from celery_strategies.sidecar.evictions import EvictionMonitor
 from tests.broker.fleet import FAIR, KEYS, Fleet
 from tests.support.waiting import wait_until
 
@@ -87,3 +92,30 @@ def test_workers_clean_up_what_cannot_expire(fleet: Fleet, clock):
         clock.advance(seconds)
         fleet.store.maintain_queues([QueueSpec("jobs")])
         assert fleet.client.exists(*keys) == remaining
+
+
+def test_jobs_whose_records_are_gone_are_logged_and_counted(app, fleet: Fleet):
+    app.conf.worker_enable_remote_control = False
+    fleet.store.set_queue_options("jobs", FAIR)
+    fleet.publish("a*3")
+    fleet.fetch()
+    fleet.slots["a1"].schedule(-1)
+    fleet.client.delete(KEYS.records, KEYS.messages)
+    fleet.store.promote_scheduled(["jobs"])
+    assert fleet.drain() == ""
+    [problem] = fleet.heartbeat("worker").problems
+    assert problem.startswith("Jobs of queue jobs are lost")
+    errors = [finding.message for finding in run_checks(app) if finding.is_error]
+    assert "jobs has lost 3 jobs, because keys were evicted or deleted" in errors
+
+
+@pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-lru"])
+def test_evictions_are_logged_once_if_they_can_take_jobs(start_redis, caplog, policy):
+    fleet = Fleet(start_redis("--maxmemory", "4mb", "--maxmemory-policy", policy, keep=False))
+    monitor = EvictionMonitor(fleet.store)
+    for now in (0, 10, 20):
+        monitor.check(now)
+        for number in range(50):
+            fleet.client.set(f"cache:{number}", "x" * 100_000, ex=60)
+    fleet.close()
+    assert caplog.text.count("so waiting jobs may be lost") == (policy == "allkeys-lru")

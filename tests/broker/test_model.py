@@ -35,14 +35,7 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import editing, queries
 from celery_strategies.broker.operations.browse import MessageReader, StoredJob
-from celery_strategies.broker.operations.editing import (
-    Edit,
-    adopt,
-    apply_edits,
-    cancel_jobs,
-    split_edits,
-    unadopt,
-)
+from celery_strategies.broker.operations.editing import Edit, apply_edits, cancel_jobs, split_edits
 from celery_strategies.broker.scripts import load_library, load_script
 from celery_strategies.broker.store import base
 from celery_strategies.broker.store import queues as queue_operations
@@ -94,7 +87,7 @@ PERMANENT_KEYS = (
 )
 PERMANENT_FIELDS = (
     r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
-    r"|unadopted|priorities|(succeeded|evictable|protected)_bytes"
+    r"|max_records|priorities|(succeeded|evictable|protected)_bytes"
 )
 
 #: The simulation replaces the time itself.
@@ -115,8 +108,7 @@ def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
         worker_operations,
     ):
         monkeypatch.setattr(module, "time", store)
-    for name in ("EDIT_BATCH_SIZE", "ADOPT_BATCH_SIZE"):  # So that a few jobs take several calls.
-        monkeypatch.setattr(editing, name, 2)
+    monkeypatch.setattr(editing, "EDIT_BATCH_SIZE", 2)  # So that a few jobs take several calls.
     monkeypatch.setattr(reservation_operations.logger, "disabled", True)
     return store
 
@@ -201,7 +193,7 @@ class RandomRun(LongJobSimulation):
             self.cancel: 2,
             self.revoke: 2,
             self.die_while_requeuing: 3,
-            self.adopt_or_unadopt: 3,
+            self.sort_for_command: 3,
             self.remove_waiting: 1,
         }
         weights = {action: weight for action, weight in optional.items() if self.chance(0.6)}
@@ -500,20 +492,13 @@ class RandomRun(LongJobSimulation):
         )
         return found
 
-    def adopt_or_unadopt(self) -> None:
-        """Give records to the first jobs of Kombu's list, or return them. Neither changes their order."""
-        queue, priority = self.draw_queue(), self.random.choice(self.priorities)
+    def sort_for_command(self) -> None:
+        """Sort the first jobs of Kombu's list without the workers' lease. That does not change their order."""
+        queue = self.random.choice(self.queues)
+        self.log("sort for a command", queue.name)
         self.store.loses_next_reply = self.chance(0.2)
-        if self.chance(0.6):
-            self.log("adopt", queue, priority)
-            assert adopt(self.store, queue, priority, self.random.randint(1, 6)) == 0
-            self.check()
-        if self.chance(0.6):
-            self.log("unadopt", queue)
-            self.store.loses_next_reply, self.caller_dies = False, self.chance(0.3)
-            unadopt(self.store, queue)
-            self.follow_outbox()
-        self.store.loses_next_reply = self.caller_dies = False
+        assert self.store.classify(None, queue, self.random.randint(1, 6)) is not None
+        self.store.loses_next_reply = False
 
     def delete_or_move(self) -> None:
         """Delete or move some queued jobs. The operator's process may be killed after any call."""

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 
-from celery_strategies.broker.models import QueueOptions, RequeueReason
-from celery_strategies.broker.operations.editing import adopt, unadopt
+from celery_strategies.broker.models import RequeueReason
 from tests.broker.fleet import FAIR, KEYS, Fleet, build_message
 
 
@@ -57,21 +55,6 @@ def test_a_debounced_job_returns_to_kombus_list_with_its_latest_call(fleet: Flee
     fleet.slots["first"].requeue()
     assert fleet.client.llen("jobs") == 1
     assert fleet.drain() == "latest"
-
-
-def test_an_ordered_queue_keeps_its_order_if_an_operator_dies_while_returning_jobs(
-    fleet: Fleet, monkeypatch
-):
-    fleet.store.set_queue_options("jobs", QueueOptions(single_active=True))
-    fleet.publish("a*3")
-    adopt(fleet.store, "jobs", 0, 3)
-    [record] = fleet.store.find_records(["a2"])  # A change would send it through the outbox.
-    fleet.client.hset(
-        fleet.store.keys.records, "a2", json.dumps({**record.fields, "redelivered_at": 1})
-    )
-    monkeypatch.setattr(fleet.store, "return_jobs", lambda: None)
-    unadopt(fleet.store, "jobs")
-    assert fleet.drain() == "a1 a2 a3"
 
 
 def test_scheduled_jobs_with_the_same_id_each_run_once_and_leave_nothing(fleet: Fleet):

@@ -11,12 +11,12 @@ import pytest
 from celery import chord, signals
 
 from celery_strategies import Client, JobSelector, debounce, setup, unique
-from celery_strategies.admin.jobs import cancel, operation
+from celery_strategies.admin.jobs import cancel
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
 from celery_strategies.broker.models import Placement, QueueOptions, QueueSpec, RaisedError
 from celery_strategies.broker.operations.audit import iter_audit_log
 from celery_strategies.broker.operations.editing import cancel_jobs
-from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH, get_time
+from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.resumable.models import Checkpoint
 from tests.support import signing
 from tests.support.client import cancel_job
@@ -241,7 +241,7 @@ def test_a_waiting_job_is_gone_at_once_and_blocks_nothing(
 
 def test_a_cancel_deep_in_a_list_leaves_the_rest_to_stock_workers(redis, send, store, queues):
     store.set_queue_options("jobs", FAIR)
-    send("x " * (MAX_EDITED_LENGTH + 1), tenant="acme")
+    send("x " * 1001, tenant="acme")
     send("a", task_id="a", tenant="acme")
     send("y", tenant="acme")
     last, _, *others = redis.client.lrange("jobs", 0, -1)
@@ -396,8 +396,6 @@ def test_a_revoked_job_does_not_run_after_days_and_detours(
     if place != "new":  # The record is enough.
         redis.client.delete("strategies:revoked")
     clock.advance(29 * 86_400)
-    if detour == "edit":
-        monkeypatch.setattr(operation, "MAX_EDITED_LENGTH", 0)
     lines = {
         "move": "jobs move --to other --create -f",
         "rollback": "rollback",

@@ -5,9 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celery_strategies import Client, JobSelector
-from celery_strategies.admin.jobs import operation
 from celery_strategies.broker.models import QueueOptions, QueueSpec
-from celery_strategies.broker.operations import editing
 
 
 @pytest.fixture
@@ -16,14 +14,9 @@ def redis(start_redis):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backlog", ["short", "plain", "unsorted", "sorted"])
-def test_a_cancel_makes_room_and_stores_every_result(
-    app, redis, send, store, command, backlog, monkeypatch
-):
+@pytest.mark.parametrize("backlog", ["plain", "unsorted", "sorted"])
+def test_a_cancel_makes_room_and_stores_every_result(app, redis, send, store, command, backlog):
     app.conf.strategies_fair_share, count = True, 200
-    if backlog != "short":
-        monkeypatch.setattr(operation, "MAX_EDITED_LENGTH", 100)
-        monkeypatch.setattr(editing, "ADOPT_BATCH_SIZE", 25)
     for number in range(count):
         send("x" * 20_000, task_id=str(number), tenant="whale" if number % 100 else "acme")
     if backlog.endswith("sorted"):

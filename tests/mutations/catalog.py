@@ -150,9 +150,7 @@ MUTATIONS = {
     "succeeded-jobs-pile-up": Mutation(
         "broker/lua/finished/_finished.lua", "'succeeded', info.keep_succeeded", "'succeeded'"
     ),
-    "unadopt-reverses-order": Mutation(
-        "broker/lua/admin/unadopt.lua", "return_to_kombu(job, true)", "return_to_kombu(job)"
-    ),
+    "edit-leaves-placeholders": Mutation("broker/lua/admin/edit_jobs.lua", "edits.close_gaps()"),
     "stopping-worker-strands-job": Mutation(
         "broker/lua/admin/rollback.lua", "call('HSET', keys.state(queue), 'rolled_back', 1)"
     ),

@@ -21,8 +21,9 @@ from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.connection import ResponseError, is_out_of_memory
+from celery_strategies.broker.constants import SMALL_BACKLOG
 from celery_strategies.broker.models import QueueOptions
-from celery_strategies.broker.operations import diagnostics
+from celery_strategies.broker.operations import diagnostics, queries
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.probe import UnsupportedServer, probe_server
 from celery_strategies.broker.queues import build_queue_options
@@ -192,22 +193,48 @@ def _check_connections(store: PartitionStore, snapshot: Snapshot, _: Poll) -> It
 
 @register("workers")
 def _check_room(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
-    """Name the largest backlog of a full server. Workers cannot drain it if the server also stores their results."""
-    share = get_memory_share(store.get_server_info())
-    sizes = {
-        name: each.counts.backlog + each.counts.scheduled for name, each in snapshot.queues.items()
-    }
-    if share >= FULL_SHARE and any(sizes.values()):
-        queue = max(sizes, key=sizes.__getitem__)
-        tenants = _estimate_backlogs(store, snapshot.queues[queue])
-        tenant = max(tenants, key=tenants.__getitem__, default=None)
-        if tenant and tenants[tenant] >= sizes[queue] - tenants.total():
-            backlog = f"about {format_count(tenants[tenant])} of {tenant}"
-        else:  # More jobs are scheduled or have no tenant.
-            tenant, backlog = None, format_count(sizes[queue])
-        message = f"Redis has little or no room, and its largest backlog is {backlog} in {queue}"
-        yield Finding.warning(
-            "memory", message, build_command("jobs cancel", queue=queue, tenant=tenant)
+    """Name the backlogs that stay unsorted for lack of memory, or else the largest one of a full server."""
+    unsorted = [
+        queue
+        for queue in snapshot.queues.values()
+        if any(job_list.length > SMALL_BACKLOG for job_list in queue.kombu_lists)
+        and queries.has_record_cap(store, queue.name)
+    ]
+    for queue in unsorted:
+        problem = "Redis is nearly full, so jobs are not sorted, and new ones wait behind"
+        yield _describe_backlog(store, queue, problem)
+    largest = max(snapshot.queues.values(), key=_count_waiting, default=None)
+    is_full = not unsorted and get_memory_share(store.get_server_info()) >= FULL_SHARE
+    if is_full and largest and _count_waiting(largest):
+        yield _describe_backlog(
+            store, largest, "Redis has little or no room, and its largest backlog is"
+        )
+
+
+def _count_waiting(queue: Queue) -> int:
+    return queue.counts.backlog + queue.counts.scheduled
+
+
+def _describe_backlog(store: PartitionStore, queue: Queue, problem: str) -> Finding:
+    """Return a warning that ends with the backlog of a queue's largest tenant, and says how to cancel that."""
+    tenants = _estimate_backlogs(store, queue)
+    tenant = max(tenants, key=tenants.__getitem__, default=None)
+    if tenant and tenants[tenant] >= _count_waiting(queue) - tenants.total():
+        backlog = f"about {format_count(tenants[tenant])} of {tenant}"
+    else:  # More jobs are scheduled or have no tenant.
+        tenant = None
+        backlog = format_count(_count_waiting(queue))
+    hint = build_command("jobs cancel", queue=queue.name, tenant=tenant)
+    return Finding.warning("memory", f"{problem} {backlog} in {queue.name}", hint)
+
+
+@register("workers")
+def _check_lost_jobs(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
+    """Report the jobs of which workers have found only the reference, until a day after the last one."""
+    for queue, count in queries.count_lost(store, snapshot.queues).items():
+        message = f"{queue} has lost {format_count(count)}, because keys were evicted or deleted"
+        yield Finding(
+            "keys", message, "set maxmemory-policy to noeviction, and publish the jobs again"
         )
 
 
@@ -216,7 +243,7 @@ def _estimate_backlogs(store: PartitionStore, queue: Queue) -> Counter[str]:
     tenants = Counter({name: each.backlog for name, each in queue.tenants.items() if name})
     for job_list in queue.kombu_lists:
         step = math.ceil(job_list.length / SAMPLE_SIZE)
-        for raw in MessageReader(store).sample(job_list, step):
+        for raw in MessageReader(store, with_bodies=False).sample(job_list, step):
             summary = summarize_message(parse_envelope(raw))
             if tenant := summary.get_tenant(queue.options.tenant_header):
                 tenants[tenant] += step

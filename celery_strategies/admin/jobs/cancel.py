@@ -153,7 +153,12 @@ class Cancellation(Operation):
 
     def _shares_id(self, job: Job) -> bool:
         """Return whether an unfinished job that is not selected has a job's id."""
-        search = Search(self.app, self.store, JobSelector(ids=[job.id], states=UNFINISHED_STATES))
+        search = Search(
+            self.app,
+            self.store,
+            JobSelector(ids=[job.id], states=UNFINISHED_STATES),
+            thorough=False,
+        )
         return any(self.search.selector.find_doubts(other, search.now) != [] for other in search)
 
     # Running jobs

@@ -14,18 +14,10 @@ from celery_strategies.admin.jobs.search import Search, StoreSearch
 from celery_strategies.admin.models import Job, JobSelector, OperationResult
 from celery_strategies.admin.snapshot import FINISHED_STATES, UNSTARTED_STATES, JobState
 from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.audit import Actor
-from celery_strategies.broker.operations.editing import (
-    Edit,
-    adopt,
-    apply_edits,
-    count_unadopted,
-    end_holds,
-    split_edits,
-    unadopt,
-)
-from celery_strategies.broker.operations.queries import MAX_EDITED_LENGTH
+from celery_strategies.broker.operations.editing import Edit, apply_edits, end_holds, split_edits
 from celery_strategies.errors import StrategiesError
 from celery_strategies.partitions import PartitionStore
 
@@ -57,7 +49,13 @@ class Operation:
             changeable = states if name == "cancel" else states - {JobState.RUNNING}
             names = ", ".join(state.value for state in JobState if state in changeable)
             raise StrategiesError(f"{name} applies only to jobs that are {names}")
-        self.search = Search(app, store, selector.replace(states=selected_states))
+        self.search = Search(
+            app,
+            store,
+            selector.replace(states=selected_states),
+            thorough=not selector.ids,
+            with_bodies=True,
+        )
         self.app, self.store, self._actor = app, store, actor
         self._action = f"{name} jobs"
         self._details = {**describe_selector(selector), **details}
@@ -100,54 +98,6 @@ class Operation:
                 add_entry(replaces=first_entry, changed=self.changed, interrupted=True)
             raise
         add_entry(replaces=first_entry, changed=self.changed)
-
-    def _run_with_records(self, step: Callable[[], None]) -> None:
-        """Give records to the messages that cannot be edited in Kombu's lists, and call *step*.
-
-        Those are the messages of a long list, and those that workers are about to take for their tenants. *step* is
-        called again if another operation has meanwhile returned jobs to those lists.
-        """
-        try:
-            while True:
-                before = self._count_unadopted()
-                self._adopt_and_call(step)
-                if self._count_unadopted() == before:
-                    break
-        except BaseException:
-            for part in self.search.parts:
-                part.store.close()  # The interrupted call may have left a reply unread.
-            raise
-        finally:
-            self._release_queues()
-
-    def _count_unadopted(self) -> int:
-        """Return a number that grows whenever an operation returns jobs of the searched queues to Kombu's lists."""
-        return sum(count_unadopted(part.store, queue) for part, queue in self.search.places)
-
-    def _adopt_and_call(self, step: Callable[[], None]) -> None:
-        """Adopt the messages, and call *step*. In a full Redis, do so in batches, since *step* may make room."""
-        left: dict[tuple[StoreSearch, str, int], int] = {}
-        for part, queue in self.search.places:
-            part.adopted.discard(queue)
-            lists = part.get_kombu_lists(queue)
-            is_sorted = part.get_options(queue).tenant_header and part.has_consumers(queue)
-            if any(is_sorted or each.length > MAX_EDITED_LENGTH for each in lists):
-                left |= {(part, queue, each.priority): each.length for each in lists}
-                part.adopted.add(queue)
-        while True:
-            for (part, queue, priority), count in left.items():
-                left[part, queue, priority] = adopt(part.store, queue, priority, count)
-            step()
-            if not any(left.values()):
-                return
-
-    def _release_queues(self) -> None:
-        """Return the adopted jobs, and let ordered sequences go on. That also cleans up after a killed operation."""
-        for part, queue in self.search.places:
-            if queue in part.adopted or not part.has_consumers(queue):
-                unadopt(part.store, queue)
-            if part.is_ordered(queue):
-                end_holds(part.store, queue, self.search.selector.tenant)
 
     def _get_result(self) -> OperationResult:
         """Return the counts so far."""
@@ -194,26 +144,32 @@ class Operation:
             for part, queue in self.search.places
             for state in FINISHED_STATES
         ]
-
-        def edit_waiting() -> None:
-            for part, queue in self.search.places:
-                self._edit_queue(part, queue)
-
         self._apply(self._plan(self.search.iter_running()))
-        self._run_with_records(edit_waiting)
+        for part, queue in self.search.places:
+            try:
+                self._edit_queue(part, queue)
+            except BaseException:
+                part.store.close()  # The interrupted call may have left a reply unread.
+                raise
+            finally:
+                if part.is_ordered(queue):  # That also cleans up after a killed operation.
+                    end_holds(part.store, queue, self.search.selector.tenant)
         # Last, because removing a failed job may let workers take the jobs that have stopped behind it.
         for batch in chain.from_iterable(finished):
             self._apply(self._plan(batch))
 
     def _edit_queue(self, part: StoreSearch, queue: str) -> None:
         """Change the selected jobs of a queue that are queued or scheduled, each tenant's in their order."""
-        for batch in chain(part.iter_waiting(queue), part.iter_set_aside(queue)):
+        for batch in _iter_editable(part, queue):
             edits = self._plan(batch)
             job_list = batch[0].stored.job_list if edits else None
             # Without the job that blocks an ordered sequence, workers would take the jobs behind it.
             if job_list and job_list.throttled_by and part.is_ordered(queue):
                 edits = [(job, edit._replace(holds=True)) for job, edit in edits]
             self._apply(edits)
+            if job_list and not job_list.is_subqueue:
+                for job, _ in edits:
+                    part.reader.cursor.note_removed(job.stored.raw)
 
     def _decide(self, job: Job) -> Edit | str | None:
         """Return what an :data:`EditFunction` does."""
@@ -254,6 +210,31 @@ class Operation:
     def _apply_batch(self, store: PartitionStore, batch: Sequence[tuple[Job, Edit]]) -> list[bool]:
         """Change jobs with one call, and return for each whether it was still as it had been read."""
         return apply_edits(store, [edit for _, edit in batch])
+
+
+def _iter_editable(part: StoreSearch, queue: str) -> Iterator[list[Job]]:
+    """Yield batches of a queue's selected waiting jobs, also of those that workers move meanwhile."""
+    has_tenants = part.get_options(queue).tenant_header
+    is_sorted = has_tenants and part.has_consumers(queue) and _sort_by_tenant(part, queue)
+    had_unsorted = not is_sorted and part.get_kombu_lists(queue)
+    yield from part.iter_lists(queue, part.iter_subqueues(queue))
+    if had_unsorted:
+        yield from part.iter_lists(queue, part.get_kombu_lists(queue))
+        # Workers sort as soon as there is room, and this operation may have made some.
+        yield from part.iter_lists(queue, part.iter_subqueues(queue))
+    yield from part.iter_set(queue, JobState.SCHEDULED, earliest_first=True)
+    yield from part.iter_set_aside(queue)
+
+
+def _sort_by_tenant(part: StoreSearch, queue: str) -> bool:
+    """Do now what a queue's workers would do during a search. Return False if Redis has no room for that."""
+    for job_list in part.get_kombu_lists(queue):
+        remaining = job_list.length
+        while remaining > 0:
+            if not (moved := part.store.classify(None, QueueSpec(queue, (job_list.priority,)))):
+                return not part.get_kombu_lists(queue)
+            remaining -= moved
+    return True
 
 
 def describe_selector(selector: JobSelector) -> dict[str, object]:

@@ -67,6 +67,7 @@ class Search:
         selector: The jobs to find.
         timeout: Seconds after which the iterators raise TimeoutError.
         thorough: Scan even a large database for the queues that only producers know.
+        with_bodies: Read the large bodies too, as is needed to change or to run a job.
 
     Raises:
         StrategiesError: The selector's queue is unknown.
@@ -80,6 +81,7 @@ class Search:
         timeout: float = math.inf,
         *,
         thorough: bool = True,
+        with_bodies: bool = False,
     ) -> None:
         self.app, self.store, self.selector = app, store, selector
         self._thorough = thorough
@@ -89,7 +91,9 @@ class Search:
         self.parts: list[StoreSearch] = []
         for each in store.partitions.get_all():
             try:
-                self.parts.append(StoreSearch(app, each, selector, deadline))
+                self.parts.append(
+                    StoreSearch(app, each, selector, deadline, with_bodies=with_bodies)
+                )
             except ConnectionLost:
                 # The jobs of one queue can be handled while a partition of other queues is down.
                 if not self.parts or selector.queue is None or each.is_mapped(selector.queue):
@@ -205,16 +209,20 @@ class StoreSearch:
     """The part of a search that reads one partition, or a single server. It reads options and workers only once."""
 
     def __init__(
-        self, app: Celery, store: PartitionStore, selector: JobSelector, deadline: float
+        self,
+        app: Celery,
+        store: PartitionStore,
+        selector: JobSelector,
+        deadline: float,
+        *,
+        with_bodies: bool = False,
     ) -> None:
         self.app, self.store, self.selector, self._deadline = app, store, selector, deadline
         self.states = selector.get_states()
         self.now = queries.get_time(store)
-        self.reader = MessageReader(store)
+        self.reader = MessageReader(store, with_bodies=with_bodies)
         #: Why jobs could not be read in full. By fingerprint, because a job may be seen twice.
         self.left_out: dict[str, str] = {}
-        #: The queues whose new messages an operation gives records to. Their lists are not read.
-        self.adopted: set[str] = set()
         self._get_worker_name = cache(partial(get_worker_name, store))
 
     @cached_property
@@ -259,7 +267,7 @@ class StoreSearch:
             if self.selector.queue in (None, job.queue)
             and (job.tenant is None or self.selector.tenant in (None, job.tenant))
         ]
-        records = self.store.read_records(references)
+        records = self.reader.read_records(references)
         return self.select_records([each for each in records if each.state is RecordState.RUNNING])
 
     def find_by_id(self, task_ids: set[str], queues: Iterable[str] = ()) -> list[Job]:
@@ -275,7 +283,10 @@ class StoreSearch:
         ]
         found, listed = list[StoredJob](), dict[bytes, StoredJob]()
         keys = [job_list.key for _, job_list in lists]
-        for first, second, raw in list(self.store.find_with_newest(sorted(task_ids), keys)):
+        replies = self.store.find_with_newest(
+            sorted(task_ids), keys, with_bodies=self.reader.with_bodies
+        )
+        for first, second, raw in list(replies):
             if isinstance(first, int):
                 listed[raw] = StoredJob(raw, lists[first][0], None, lists[first][1], second)
             elif (record := JobRecord.parse(first, second, raw)).state is not RecordState.CANCELLED:
@@ -307,11 +318,9 @@ class StoreSearch:
         return self.iter_lists(queue, (each for each in lists if each.is_set_aside))
 
     def iter_lists(self, queue: str, lists: Iterable[JobList]) -> Iterator[list[Job]]:
-        """Yield batches of the selected jobs in some lists. Kombu's are read first, so that they can be edited."""
+        """Yield batches of the selected jobs in some lists."""
         for job_list in lists:
-            batches = self.reader.iter_list(queue, job_list)
-            is_short = not job_list.is_subqueue and job_list.length <= queries.MAX_EDITED_LENGTH
-            yield from map(self.select, list(batches) if is_short else batches)
+            yield from map(self.select, self.reader.iter_list(queue, job_list))
 
     def iter_set(
         self, queue: str, state: JobState, *, earliest_first: bool = False
@@ -325,7 +334,7 @@ class StoreSearch:
 
     def get_kombu_lists(self, queue: str) -> list[JobList]:
         """Return those of Kombu's lists of a queue whose jobs could match."""
-        if not self.states & QUEUED_STATES or queue in self.adopted:
+        if not self.states & QUEUED_STATES:
             return []
         priorities = get_own_priorities(self.app, self.store, queue)
         lists = queries.get_kombu_lists(self.store, queue, priorities)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import hashlib
 import heapq
 import json
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from celery_strategies.broker.batching import execute_batched
-from celery_strategies.broker.constants import DERIVED_ID_PREFIX, ID_SEPARATOR
+from celery_strategies.broker.constants import DERIVED_ID_PREFIX, ID_SEPARATOR, MAX_LISTED_BODY
 from celery_strategies.broker.models import Envelope, JobRecord, RecordState, decode_envelope
 from celery_strategies.broker.models.records import parse_member
 from celery_strategies.broker.operations.queries import JobList, get_tenant_range
@@ -20,12 +21,16 @@ from celery_strategies.utils import batched
 
 #: The most bytes and the most messages of one read from Kombu's keys.
 MAX_BATCH_BYTES, MAX_BATCH_SIZE = 500_000, 500
+#: The body of a message, or the length that stands for it, begins within this many bytes.
+BODY_OFFSET = 50
+BODY_START = re.compile(rb'"body": "')
+OMITTED_BODY = re.compile(rb'"body": (\d+)')
 
 
 class StoredJob(NamedTuple):
     """A job and its place. One that has neither a record nor a list is reserved by a stock worker."""
 
-    #: The message, with the changes of the record.
+    #: The message, with the changes of the record. It may lack a large body: see :class:`MessageReader`.
     raw: bytes
     #: None if an exchange has routed the job to a stock worker, which records only the routing key.
     queue: str | None
@@ -45,13 +50,29 @@ class StoredJob(NamedTuple):
     def fingerprint(self) -> str:
         """A digest of the message as it was published, which has a unique delivery tag."""
         message = self.record.message if self.record else self.raw
-        return hashlib.sha1(message, usedforsecurity=False).hexdigest()
+        return hashlib.sha1(omit_body(message), usedforsecurity=False).hexdigest()
 
     def get_id(self, task_id: str | None) -> str:
         """Return the job's id, given that in its message, as ``read_id`` in ``lua/base/_messages.lua`` does."""
         if self.record:
             return self.record.id
         return task_id or DERIVED_ID_PREFIX + self.fingerprint[:12]
+
+
+def omit_body(message: bytes) -> bytes:
+    """Replace a large body by its length, as ``omit_body`` in ``lua/base/_messages.lua`` does."""
+    if match := BODY_START.search(message, 0, BODY_OFFSET):
+        end = message.find(b'"', match.end())
+        length = end - match.end()
+        if length > MAX_LISTED_BODY and not message.endswith(b"\\", 0, end):
+            return b"%b%d%b" % (message[: match.end() - 1], length, message[end + 1 :])
+    return message
+
+
+def _get_stored_size(message: bytes) -> int:
+    """Return about how many bytes a message has in Redis, also if its body was omitted."""
+    omitted = OMITTED_BODY.search(message, 0, BODY_OFFSET)
+    return len(message) + (int(omitted[1]) if omitted else 0)
 
 
 def parse_envelope(raw: bytes) -> Envelope:
@@ -63,19 +84,64 @@ def parse_envelope(raw: bytes) -> Envelope:
     return envelope if isinstance(envelope, dict) else {}
 
 
-class MessageReader:
-    """Iterate over stored jobs while workers and producers change them. A job that stays in its place is not missed."""
+class ListCursor:
+    """How far one of Kombu's lists has been read.
 
-    def __init__(self, store: Store) -> None:
+    Fetches and edits shift all positions. So each read begins with some messages of earlier reads, to find its place.
+    """
+
+    def __init__(self) -> None:
+        #: How many of the messages that were read are believed to be still in the list.
+        self.position = 0
+        self._hashes: set[int] = set()
+        self._last = b""
+
+    def count_known(self, batch: Sequence[bytes], offset: int) -> int:
+        """Return how many messages at the start of a batch, which was read from *offset*, have been read before."""
+        expected = self.position - offset
+        # Equal messages are possible, so prefer the position where the last one was.
+        if 0 < expected <= len(batch) and batch[expected - 1] == self._last:
+            return expected
+        unknown = (index for index, raw in enumerate(batch) if hash(raw) not in self._hashes)
+        return next(unknown, len(batch))
+
+    def advance(self, batch: Sequence[bytes], offset: int) -> None:
+        """Move behind a batch that was read from *offset*."""
+        self.position = offset + len(batch)
+        self._hashes.update(map(hash, batch))
+        self._last = batch[-1] if batch else b""
+
+    def note_removed(self, raw: bytes) -> None:
+        """Take into account that a message which was read has left the list."""
+        self.position = max(0, self.position - 1)
+        self._hashes.discard(hash(raw))
+
+
+class MessageReader:
+    """Iterate over stored jobs while workers and producers change them. A job that stays in its place is not missed.
+
+    Args:
+        store: The broker connection.
+        with_bodies: If False, Redis sends the length of a large body in its place. Such a job cannot be edited.
+    """
+
+    def __init__(self, store: Store, *, with_bodies: bool = True) -> None:
+        self.with_bodies = with_bodies
         self.store, self._execute = store, store.connection.execute
         #: For Kombu's keys. It follows the size of the messages that were read last.
         self._batch_size = 8
+        #: Of the list that was read last.
+        self.cursor = ListCursor()
 
     def _adapt(self, messages: Sequence[bytes]) -> None:
         """Choose the size of the next batch."""
         if messages:
-            fitting = MAX_BATCH_BYTES // max(1, *map(len, messages))
+            fitting = MAX_BATCH_BYTES // max(1, *map(_get_stored_size, messages))
             self._batch_size = max(2, min(fitting, 2 * self._batch_size, MAX_BATCH_SIZE))
+
+    def read_records(self, references: Sequence[bytes]) -> Iterator[JobRecord]:
+        """Yield those of some records that exist."""
+        return self.store.read_records(references, with_bodies=self.with_bodies)
 
     def peek(self, lists: Sequence[JobList]) -> Iterator[tuple[JobList, StoredJob]]:
         """Yield the next job of each list that is not empty."""
@@ -83,19 +149,19 @@ class MessageReader:
         commands = [("ZRANGEBYSCORE", each.key, *each.scores, "LIMIT", 0, 1) for each in parts]
         replies = zip(execute_batched(self.store, commands), parts, strict=True)
         by_reference = {reply[0]: each for reply, each in replies if reply}
-        for record in self.store.read_records(list(by_reference)):
+        for record in self.read_records(list(by_reference)):
             yield by_reference[record.reference], StoredJob.from_record(record)
         for each in lists:
-            if not each.is_subqueue and (raw := self._execute("LINDEX", each.key, -1)):
-                yield each, StoredJob(raw, None)
+            if not each.is_subqueue and (first := self._read_range(each.key, 0, 1)):
+                yield each, StoredJob(first[0], None)
 
     def sample(self, job_list: JobList, step: int) -> Iterator[bytes]:
         """Yield one in *step* messages of one of Kombu's lists."""
-        indexes = range(0, job_list.length, step)
-        return filter(None, (self._execute("LINDEX", job_list.key, each) for each in indexes))
+        for offset in range(0, job_list.length, step):
+            yield from self._read_range(job_list.key, offset, 1)
 
     def iter_list(self, queue: str, job_list: JobList) -> Iterator[list[StoredJob]]:
-        """Yield batches of a list's jobs in fetch order. The caller may remove those of a subqueue meanwhile."""
+        """Yield batches of a list's jobs in fetch order. The caller may remove them meanwhile."""
         if job_list.is_subqueue:
             return self._iter_subqueue(job_list)
         return self._iter_kombu_list(queue, job_list)
@@ -110,7 +176,7 @@ class MessageReader:
             positions = {reference: i for i, reference in enumerate(flat[::2], count)}
             yield [
                 StoredJob.from_record(each, job_list, positions[each.reference])
-                for each in self.store.read_records(flat[::2])
+                for each in self.read_records(flat[::2])
                 if each.state is RecordState.QUEUED and each.subqueue == job_list.subqueue
             ]
             if flat[-1] == last[1]:
@@ -119,30 +185,32 @@ class MessageReader:
 
     def _iter_kombu_list(self, queue: str, job_list: JobList) -> Iterator[list[StoredJob]]:
         """Yield the messages of one of Kombu's lists, up to as many as the list had when it was measured."""
-        # Fetches shift all positions, so each read begins with the message at which the previous one has ended.
-        offset, overlap, last, remaining = 0, 0, b"", job_list.length
+        self.cursor = cursor = ListCursor()
+        remaining = job_list.length
         while remaining > 0:
             size = self._batch_size
-            batch = self._execute("LRANGE", job_list.key, -offset - size, -offset - 1)[::-1]
+            # With an overlap, a few fetches between two reads cause no additional read.
+            offset = max(0, cursor.position - 1 - size // 10)
+            batch = self._read_range(job_list.key, offset, size)
             self._adapt(batch)
-            if last and last in batch:
-                # Equal messages are possible, so prefer the position where the message was.
-                is_unmoved = batch[overlap : overlap + 1] == [last]
-                start = (overlap if is_unmoved else batch.index(last)) + 1
-            elif offset:
-                offset = max(0, offset - self._batch_size + 1)
+            known = cursor.count_known(batch, offset)
+            if offset and not known:
+                cursor.position = max(0, cursor.position - self._batch_size + 1)
                 continue
-            else:
-                start = 0
-            if new := batch[start : start + remaining]:
-                positions = enumerate(new, offset + start)
+            cursor.advance(batch, offset)
+            if new := batch[known : known + remaining]:
+                positions = enumerate(new, offset + known)
                 yield [StoredJob(raw, queue, None, job_list, ahead) for ahead, raw in positions]
             if len(batch) < size:
                 return
-            offset, last, remaining = offset + len(batch) - 1, batch[-1], remaining - len(new)
-            # With an overlap, a few fetches between two reads cause no additional read.
-            overlap = min(offset, self._batch_size // 10)
-            offset -= overlap
+            remaining -= len(new)
+
+    def _read_range(self, key: str, offset: int, count: int) -> list[bytes]:
+        """Return up to *count* messages of one of Kombu's lists in fetch order, after its first *offset*."""
+        indexes = (-offset - count, -offset - 1)
+        if self.with_bodies:
+            return self._execute("LRANGE", key, *indexes)[::-1]
+        return self.store.run_script("read_messages", *indexes, keys=[key])[::-1]
 
     def get_last_member(self, queue: str, state: RecordState) -> bytes:
         """Return the last member of a queue's scheduled, failed or succeeded set. Empty if there is none."""
@@ -167,7 +235,7 @@ class MessageReader:
         parts = [self._iter_members(key, prefix, last) for key, prefix in ranges]
         members = heapq.merge(*parts, reverse=last is None)
         for page in batched(members, PAGE_SIZE):
-            records = self.store.read_records([parse_member(each)[1] for each in page])
+            records = self.read_records([parse_member(each)[1] for each in page])
             yield [StoredJob.from_record(each) for each in records if each.state is state]
 
     def _iter_members(self, key: str, prefix: bytes, last: bytes | None) -> Iterator[bytes]:

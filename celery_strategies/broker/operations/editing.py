@@ -16,10 +16,8 @@ from celery_strategies.broker.operations.browse import MAX_BATCH_BYTES, StoredJo
 from celery_strategies.broker.operations.queries import get_subqueue_index
 from celery_strategies.broker.store import Store
 
-#: The most jobs that one script call edits, and the most messages of Kombu's lists that it passes to reach them.
-EDIT_BATCH_SIZE, MAX_DEPTH = 50, 50_000
-#: The messages that one script call takes from Kombu's list, or returns to it.
-ADOPT_BATCH_SIZE = 250
+#: The most jobs that one script call edits.
+EDIT_BATCH_SIZE = 50
 
 
 class Edit(NamedTuple):
@@ -38,12 +36,12 @@ class Edit(NamedTuple):
         """Return the arguments with which ``_edits.lua`` finds the job."""
         job = self.job
         if job.record is None:
-            return job.queue, job.job_list and job.job_list.priority, None, job.raw
+            return job.queue, job.job_list and job.job_list.priority, job.jobs_ahead, None, job.raw
         # A replacement was made from the whole record, so nothing in that may have changed.
         seen = (
             job.record.digest if self.replacement else f"{job.record.state.value} {job.fingerprint}"
         )
-        return job.queue, None, job.record.reference, seen
+        return job.queue, None, None, job.record.reference, seen
 
 
 def apply_edits(store: Store, batch: Sequence[Edit]) -> list[bool]:
@@ -80,13 +78,14 @@ def cancel_jobs(
 def split_edits(edits: Iterable[Edit]) -> Iterator[list[Edit]]:
     """Yield batches of edits whose cost is bounded."""
     batch: list[Edit] = []
-    size = depth = 0
+    size = 0
     for edit in edits:
         batch.append(edit)
-        size, depth = size + len(edit.job.raw), depth + edit.job.jobs_ahead * (not edit.job.record)
-        if len(batch) == EDIT_BATCH_SIZE or size >= MAX_BATCH_BYTES or depth >= MAX_DEPTH:
+        size += len(edit.job.raw)
+        if len(batch) == EDIT_BATCH_SIZE or size >= MAX_BATCH_BYTES:
             yield batch
-            batch, size, depth = [], 0, 0
+            batch = []
+            size = 0
     if batch:
         yield batch
 
@@ -96,29 +95,3 @@ def end_holds(store: Store, queue: str, tenant: str | None) -> None:
     for each in get_subqueue_index(store, queue, [tenant, None] if tenant else ()):
         if each.throttled_by:
             store.run_script("end_hold", queue, each.priority, each.subqueue.encode())
-
-
-def adopt(store: Store, queue: str, priority: int, count: int) -> int:
-    """Give records to the first *count* messages of one of Kombu's lists, as a worker does in a queue with tenants.
-
-    Returns:
-        How many of them are left, because Redis is full. A record takes more memory than a bare message.
-    """
-    while count > 0:
-        moved, is_full = store.run_script("adopt", queue, priority, min(count, ADOPT_BATCH_SIZE))
-        count = count - moved if moved else 0
-        if is_full:
-            break
-    return count
-
-
-def count_unadopted(store: Store, queue: str) -> int:
-    """Return how many jobs of a queue :func:`unadopt` has ever returned."""
-    return int(store.connection.execute("HGET", store.keys.state(queue), "unadopted") or 0)
-
-
-def unadopt(store: Store, queue: str) -> None:
-    """Return the adopted jobs of a queue without tenants to Kombu's lists, where stock workers see them."""
-    for priority in {each.priority for each in get_subqueue_index(store, queue, [None])}:
-        while store.run_script("unadopt", queue, priority, ADOPT_BATCH_SIZE):
-            store.return_jobs()

@@ -40,8 +40,6 @@ SUBQUEUE_LISTS: dict[ListKind, tuple[str, str]] = {
     "due": ("-inf", str(constants.DUE_BELOW)),
     "jobs": (str(constants.DUE_BELOW), "+inf"),
 }
-#: Jobs are removed directly from one of Kombu's lists up to this length. The time for each grows with the length.
-MAX_EDITED_LENGTH = 1000
 #: Of a queue with more subqueues than this, a snapshot reads a sample of about ``SAMPLE_SIZE`` tenants.
 MAX_SUBQUEUES, SAMPLE_SIZE = 3000, 1000
 #: The fields that ``note_if_large`` in ``_classifier.lua`` writes.
@@ -227,6 +225,17 @@ def count_due(store: Store, queue: str, now: float) -> int:
 def count_unreported(store: Store, queue: str) -> int:
     """Return the number of a queue's failed and cancelled jobs that Celery has not been told of yet."""
     return store.connection.execute("ZCARD", store.keys.unreported(queue))
+
+
+def count_lost(store: Store, queues: Collection[str]) -> dict[str, int]:
+    """Return how many jobs were lately found to be evicted or deleted, for those of some queues that have any."""
+    counts = execute_batched(store, [("GET", store.keys.lost(queue)) for queue in queues])
+    return {queue: int(count) for queue, count in zip(queues, counts, strict=True) if count}
+
+
+def has_record_cap(store: Store, queue: str) -> bool:
+    """Return whether a queue's backlog stays in Kombu's lists for lack of memory. See ``lua/jobs/_room.lua``."""
+    return bool(store.connection.execute("HEXISTS", store.keys.state(queue), "max_records"))
 
 
 def count_revokes(store: Store) -> int:

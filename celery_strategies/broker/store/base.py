@@ -83,26 +83,34 @@ class BaseStore:
             if cursor == b"0":
                 return
 
-    def read_records(self, references: Sequence[bytes]) -> Iterator[JobRecord]:
-        """Yield those of some records that exist."""
-        return starmap(JobRecord.parse, self._read_records(references, are_ids=False))
+    def read_records(
+        self, references: Sequence[bytes], *, with_bodies: bool = True
+    ) -> Iterator[JobRecord]:
+        """Yield those of some records that exist. Without *with_bodies*, a large body is replaced by its length."""
+        return starmap(
+            JobRecord.parse, self._read_records(references, are_ids=False, with_bodies=with_bodies)
+        )
 
     def find_records(self, task_ids: Sequence[str]) -> Iterator[JobRecord]:
         """Yield the records of the jobs with these task ids."""
         return starmap(JobRecord.parse, self.find_with_newest(task_ids, ()))
 
-    def find_with_newest(self, task_ids: Sequence[str], lists: Sequence[str]) -> Iterator[Reply]:
+    def find_with_newest(
+        self, task_ids: Sequence[str], lists: Sequence[str], *, with_bodies: bool = True
+    ) -> Iterator[Reply]:
         """Yield the triples of ``read_records.lua`` for some task ids, and for the newest messages of some lists."""
         names = [each.encode(errors="replace") for each in task_ids if "\0" not in each]
-        return self._read_records(names, are_ids=True, lists=lists)
+        return self._read_records(names, are_ids=True, with_bodies=with_bodies, lists=lists)
 
     def _read_records(
-        self, names: Sequence[bytes], are_ids: bool, lists: Sequence[str] = ()
+        self, names: Sequence[bytes], are_ids: bool, with_bodies: bool, lists: Sequence[str] = ()
     ) -> Iterator[Reply]:
         """Run ``read_records.lua`` until it has read all names."""
         start = 0
         while page := names[start : start + PAGE_SIZE]:
-            count, *flat = self.run_script("read_records", int(are_ids), *page, keys=lists)
+            count, *flat = self.run_script(
+                "read_records", int(are_ids), int(with_bodies), *page, keys=lists
+            )
             yield from zip(flat[::3], flat[1::3], flat[2::3], strict=True)
             start += count
 

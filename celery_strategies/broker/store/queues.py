@@ -182,8 +182,12 @@ class QueueOperations(BaseStore):
         stalled_ms = self.run_script("maintain_queues", *arguments)
         return {queue.name: ms / 1000 for queue, ms in zip(queues, stalled_ms, strict=False)}
 
-    def classify(self, worker_id: str, queue: QueueSpec, batch_size: int = 250) -> int | None:
-        """Move a batch of new messages from Kombu's lists to their tenants' subqueues.
+    def classify(
+        self, worker_id: str | None, queue: QueueSpec, batch_size: int = 250
+    ) -> int | None:
+        """Move a batch of new messages from Kombu's lists to their tenants' subqueues, if Redis has room.
+
+        Workers take turns at that. A command passes no *worker_id*, and does not wait for its turn.
 
         Returns:
             The number of messages moved, or None if another worker is classifying this queue.

@@ -217,10 +217,11 @@ class ReservationOperations(BaseStore):
 
     def classify_retry(self, tag: DeliveryTag) -> None:
         """Move the retry that a reserved job has published to the front of the job's ordered sequence, if any."""
-        _, remaining = self.run_script("classify_retry", tag.encode())
+        _, offset, remaining = self.run_script("classify_retry", tag.encode(), 0)
         while remaining > 0:  # Messages that are published from now on are behind the retry.
-            moved, left = self.run_script("classify_retry", tag.encode())
-            remaining = min(remaining - moved, left)
+            moved, searched, left = self.run_script("classify_retry", tag.encode(), offset)
+            offset += searched
+            remaining = min(remaining - moved - searched, left)
 
     def requeue(self, tag: DeliveryTag, reason: RequeueReason, max_deliveries: int = 0) -> bool:
         """End a reservation and return its message to the queue.

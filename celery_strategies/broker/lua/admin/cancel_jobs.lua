@@ -1,5 +1,5 @@
 -- Cancel jobs. A job that has changed since the caller read it is skipped.
--- ARGV: prefix, until when the caller claims the reports of the jobs (Unix ms; optional), then for each job: the four
+-- ARGV: prefix, until when the caller claims the reports of the jobs (Unix ms; optional), then for each job: the five
 --   arguments of edits.find(), 1 to leave an emptied subqueue in the index
 -- Returns: for each job, {CancelEffect in `models`}, and after ENDED the reference and the record
 -- Safe to repeat: the second call finds no waiting job, and a claim whose reply is lost expires.
@@ -7,12 +7,12 @@ local cancelled_jobs = require('cancelled_jobs')
 local edits = require('edits')
 local subqueues = require('subqueues')
 
-local ARGUMENTS_PER_JOB = 5
+local ARGUMENTS_PER_JOB = 6
 local claimed_until = tonumber(ARGV[2])
 
 -- Cancel one job, and return its part of the reply.
-local function cancel(queue, priority, ref, seen, holds)
-  local job = edits.find(queue, priority, ref, seen)
+local function cancel(queue, priority, ahead, ref, seen, holds)
+  local job = edits.find(queue, priority, ahead, ref, seen)
   if not job then
     return { models.CancelEffect.MISSED }
   elseif job.state == models.RecordState.RUNNING then
@@ -29,4 +29,5 @@ local results = {}
 for i = 3, #ARGV, ARGUMENTS_PER_JOB do
   table.insert(results, cancel(unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)))
 end
+edits.close_gaps()
 return results

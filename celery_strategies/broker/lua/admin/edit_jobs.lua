@@ -1,8 +1,7 @@
 -- Remove jobs, and enqueue their replacements. A job that has changed since the caller read it is skipped.
--- ARGV: prefix, then for each job (see Edit in editing.py): queue, priority, reference (empty for a job in Kombu's
---   list), what the caller has seen (see _edits.lua), replacement (empty to delete),
---   destination queue (empty to run the job now), destination priority, 1 to leave an emptied subqueue in
---   the index
+-- ARGV: prefix, then for each job (see Edit in editing.py): the five arguments of edits.find(), replacement (empty to
+--   delete), destination queue (empty to run the job now), destination priority, 1 to leave an emptied subqueue in the
+--   index
 -- Returns: for each job, 1 if it was removed, else 0
 -- Safe to repeat: the second call finds none of the jobs.
 local cancelled_jobs = require('cancelled_jobs')
@@ -12,15 +11,16 @@ local finished = require('finished')
 local jobs = require('jobs')
 local messages = require('messages')
 local queues = require('queues')
+local room = require('room')
 local subqueues = require('subqueues')
 local unique = require('unique')
 
-local ARGUMENTS_PER_JOB = 8
+local ARGUMENTS_PER_JOB = 9
 
 -- Take a job from its place, and return its record, or nil if it has changed. The second result is true if the job had
 -- stopped its ordered sequence.
-local function take(queue, priority, ref, seen)
-  local job = edits.find(queue, priority, ref, seen)
+local function take(queue, priority, ahead, ref, seen)
+  local job = edits.find(queue, priority, ahead, ref, seen)
   if job and job.state and not jobs.is_waiting(job) then
     return job, finished.unlist(job)
   elseif job then
@@ -41,7 +41,8 @@ local function run_now(job, envelope, subqueue)
     subqueues.push(job, tenant, { front = true, due = true })
   else
     -- A queue without consumers may have stock workers, which see only Kombu's lists.
-    classifier.enqueue_due(job, call('EXISTS', keys.consumers(job.queue)) == 0)
+    local has_consumers = call('EXISTS', keys.consumers(job.queue)) == 1
+    classifier.enqueue_due(job, not has_consumers or room.count_allowed(job.queue) == 0)
   end
 end
 
@@ -67,9 +68,9 @@ end
 
 local results = {}
 for i = 2, #ARGV, ARGUMENTS_PER_JOB do
-  local queue, priority, ref, seen, replacement, destination, new_priority, holds =
+  local queue, priority, ahead, ref, seen, replacement, destination, new_priority, holds =
     unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)
-  local job, has_stopped = take(queue, priority, ref, seen)
+  local job, has_stopped = take(queue, priority, ahead, ref, seen)
   results[#results + 1] = job and 1 or 0
   if job then
     jobs.delete(job.ref)
@@ -84,4 +85,5 @@ for i = 2, #ARGV, ARGUMENTS_PER_JOB do
     end
   end
 end
+edits.close_gaps()
 return results

@@ -54,6 +54,23 @@ function messages.read_headers(envelope, options)
   return tenant, weight, retried_in
 end
 
+-- Return a message with the length of its body in place of the body, if that is large. Kombu writes the body first, in
+-- Base64. A message of another form is returned as it is. omit_body() in browse.py is the Python side.
+function messages.omit_body(message)
+  local opening = #message > constants.MAX_LISTED_BODY and select(2, message:sub(1, 50):find('"body": "', 1, true))
+  local closing = opening and message:find('"', opening + 1, true)
+  local length = closing and closing - opening - 1 or 0
+  if length <= constants.MAX_LISTED_BODY or message:sub(closing - 1, closing - 1) == '\\' then
+    return message
+  end
+  return message:sub(1, opening - 1) .. length .. message:sub(closing + 1)
+end
+
+-- Return a digest that tells a message from others, by its delivery tag. StoredJob.fingerprint is the Python side.
+function messages.get_fingerprint(message)
+  return redis.sha1hex(messages.omit_body(message))
+end
+
 -- Return a task id as Python's str() would, or nil if it is unusable. A caller may have passed a number or a UUID.
 local function format_id(id)
   if type(id) == 'string' then
@@ -72,7 +89,7 @@ end
 function messages.read_id(message, envelope)
   return format_id(envelope.headers.id)
     or format_id(envelope.properties.correlation_id)
-    or constants.DERIVED_ID_PREFIX .. redis.sha1hex(message):sub(1, 12)
+    or constants.DERIVED_ID_PREFIX .. messages.get_fingerprint(message):sub(1, 12)
 end
 
 -- Return the task name in an envelope's headers, or an empty string.

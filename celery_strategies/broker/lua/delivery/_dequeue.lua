@@ -3,13 +3,14 @@ local fair_share = require('fair_share')
 local limits = require_lazily('limits')
 local queues = require('queues')
 local reservations = require('reservations')
+local room = require_lazily('room')
 local subqueues = require('subqueues')
 local wait_lists = require_lazily('wait_lists')
 
 local dequeue = {}
 
--- A fetch classifies a small backlog completely. It leaves most of a large one to the sidecar.
-local SMALL_BACKLOG, MIN_CLASSIFIED = 100, 10
+-- How many messages a fetch classifies of a backlog that is not small.
+local MIN_CLASSIFIED = 10
 
 -- How many subqueues one call may block. A new limit may apply to thousands; the next fetch continues.
 local MAX_BLOCKS = 100
@@ -179,16 +180,16 @@ end
 -- Classify a bounded number of new messages, so that their tenants compete in this fetch. At most `count` of the
 -- lists have any. Returns whether it has classified only a part of some list.
 local function classify_new(queue, priorities, lists, options, count)
-  local classifier, remaining, is_partial = require('classifier'), SMALL_BACKLOG, false
+  local classifier, remaining, is_partial = require('classifier'), constants.SMALL_BACKLOG, false
   for i, list in ipairs(lists) do
     local length = commands.call_list('LLEN', list) or 0
     if length > 0 then
-      local priority, batch_size = priorities:sub(i, i), length
-      if length > remaining then
-        -- Records take memory, so a full Redis first runs the jobs that have one.
-        local must_wait = fair_share.has_eligible(queue, priority) and require('memory').is_full()
-        batch_size = not must_wait and MIN_CLASSIFIED or 0
+      local priority = priorities:sub(i, i)
+      local allowed = room.count_allowed(queue)
+      if allowed == 0 and not fair_share.has_eligible(queue, priority) then
+        allowed = room.request(queue, list, options)
       end
+      local batch_size = math.min(length > remaining and MIN_CLASSIFIED or length, allowed)
       local moved = classifier.classify(queue, priority, options, batch_size)
       remaining, count = math.max(MIN_CLASSIFIED, remaining - moved), count - 1
       is_partial = is_partial or moved > 0 and moved < length
@@ -233,7 +234,9 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
     end
     local reads_list, message = not job and has_new and not options.tenant_header, nil
     if reads_list and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) then
-      message, reservation = commands.call_list('RPOP', list), {}
+      -- The job may turn out to need a record, for its ETA or a limit.
+      message = room.request(queue, list, options) > 0 and commands.call_list('RPOP', list)
+      reservation = {}
     end
     if job or message then
       reservation.priority, reservation.fencing_token = priority, fencing_token
@@ -280,6 +283,7 @@ function dequeue.peek(reservation, queue, priority)
     turn = fair_share.peek(queue, priority)
   end
   local is_listed = not options.tenant_header and (commands.call_list('LLEN', list) or 0) > 0
+  is_listed = is_listed and room.request(queue, list, options) > 0
   return is_listed and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) or nil
 end
 

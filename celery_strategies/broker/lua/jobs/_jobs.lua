@@ -77,6 +77,13 @@ function jobs.resolve(ref, queue, priority)
   return job
 end
 
+-- Count and report a waiting job of which only the reference was left.
+function jobs.report_lost(queue)
+  call('INCR', keys.lost(queue))
+  call('PEXPIRE', keys.lost(queue), clock.DAY_MS)
+  commands.report('Jobs of queue ' .. queue .. ' are lost, because their keys were evicted or deleted from Redis')
+end
+
 -- Return the records with a task id.
 function jobs.find(task_id)
   local found = { jobs.get(task_id) }

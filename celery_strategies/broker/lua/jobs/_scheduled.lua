@@ -2,12 +2,14 @@
 -- the Redis clock does not affect them.
 local budget = require('budget')
 local jobs = require('jobs')
+local room = require('room')
 
 local scheduled = {}
 
 -- Make a job wait until a Unix time in milliseconds.
 function scheduled.add(job, due_ms)
   jobs.file(job, models.RecordState.SCHEDULED, tonumber(due_ms))
+  room.note_growth(job.queue, call('ZCARD', keys.scheduled(job.queue)), 1)
 end
 
 -- Remove up to `batch_size` jobs that are due by `until_ms`, earliest first, and pass each to `place`. Returns the
@@ -30,7 +32,9 @@ function scheduled.drain(queue, until_ms, batch_size, place)
       place(job)
     else -- Keys were changed from outside.
       call('ZREM', key, member)
-      if job and not job.state then
+      if not job then
+        jobs.report_lost(queue)
+      elseif not job.state then
         place(job)
       end
     end

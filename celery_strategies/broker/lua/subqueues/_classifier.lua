@@ -34,6 +34,11 @@ end
 --   cancelled         the number of messages that were revoked, and go to no subqueue
 --   lists, by_tenant  an array of references for each tenant: in the order of their first ones, and by its name
 
+-- Return an empty batch.
+local function create_batch(queue, priority, options)
+  return { queue = queue, priority = priority, options = options, cancelled = 0, lists = {}, by_tenant = {} }
+end
+
 -- Push a batch's references, record their weights and limits, list new tenants in the index, and empty the batch.
 local function flush(batch)
   local queue, priority = batch.queue, batch.priority
@@ -121,7 +126,7 @@ function classifier.classify(queue, priority, options, batch_size)
     return 0
   end
   local source = keys.kombu_list(queue, priority)
-  local batch = { queue = queue, priority = priority, options = options, cancelled = 0, lists = {}, by_tenant = {} }
+  local batch = create_batch(queue, priority, options)
   local count = fill_batch(batch, source, batch_size)
   flush(batch)
   if count > 0 then
@@ -129,6 +134,15 @@ function classifier.classify(queue, priority, options, batch_size)
     subqueues.adjust_size(queue, count - batch.cancelled)
   end
   return count
+end
+
+-- Classify one of the newest messages of Kombu's list, ahead of the others.
+function classifier.classify_message(queue, priority, options, message)
+  local batch = create_batch(queue, priority, options)
+  add(batch, message)
+  flush(batch)
+  redis.call('LREM', keys.kombu_list(queue, priority), 1, message)
+  subqueues.adjust_size(queue, 1 - batch.cancelled)
 end
 
 -- Put a job that has come due before its tenant's backlog, or behind that if its order matters. With `for_kombu`, or if

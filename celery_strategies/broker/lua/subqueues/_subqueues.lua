@@ -9,6 +9,7 @@ local hooks = require('hooks')
 local jobs = require('jobs')
 local limits = require_lazily('limits')
 local queues = require('queues')
+local room = require_lazily('room')
 local wait_lists = require_lazily('wait_lists')
 
 local subqueues = {}
@@ -126,7 +127,10 @@ function subqueues.adjust_size(queue, delta, priority, subqueue)
   if delta == 0 then
     return
   end
-  call('HINCRBY', keys.state(queue), 'size', delta)
+  local size = call('HINCRBY', keys.state(queue), 'size', delta)
+  if tonumber(delta) > 0 then
+    room.note_growth(queue, size, delta)
+  end
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   if throttled_by and call('HINCRBY', keys.state(queue), throttled_jobs_field(priority, tenant), delta) <= 0 then
     call('HDEL', keys.state(queue), throttled_jobs_field(priority, tenant))
@@ -215,6 +219,9 @@ function subqueues.pop(queue, priority, subqueue)
   end
   subqueues.adjust_size(queue, '-1', priority, subqueue) -- Redis takes a string faster than a number.
   local job = jobs.resolve(ref, queue, priority)
+  if not job then
+    jobs.report_lost(queue)
+  end
   local is_queued = job and (job.state or models.RecordState.QUEUED) == models.RecordState.QUEUED
   return is_queued and job or nil, tonumber(score) < constants.DUE_BELOW or nil
 end

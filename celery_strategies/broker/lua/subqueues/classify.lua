@@ -1,28 +1,33 @@
 -- Move a batch of a queue's new messages to their tenants' subqueues. One worker at a time does so, under a lease.
--- ARGV: prefix, worker id, queue, batch size, priority, ...
+-- ARGV: prefix, worker id (optional: a command needs no lease), queue, batch size, priority, ...
 -- Returns: the number of messages moved, or nil if another worker holds the lease
 -- Safe to repeat: each call moves the next batch.
 local classifier = require('classifier')
-local memory = require('memory')
 local queues = require('queues')
+local room = require('room')
 
 local worker_id, queue, batch_size = ARGV[2], ARGV[3], tonumber(ARGV[4])
 local LEASE_MS = 3000
 
 local options, lease_key = queues.get_options(queue), keys.classifier(queue)
--- Records take memory. On a full Redis, fetches classify only what they need.
-if not options or not options.tenant_header or memory.is_full() then
+local needs_lease = worker_id ~= ''
+if not options or not options.tenant_header then
   return 0
-elseif (call('GET', lease_key) or worker_id) ~= worker_id then
+elseif needs_lease and (call('GET', lease_key) or worker_id) ~= worker_id then
   return nil
 end
+room.review(queue)
+local allowed = room.count_allowed(queue)
 local moved = 0
 for i = 5, #ARGV do
-  moved = moved + classifier.classify(queue, ARGV[i], options, batch_size - moved)
+  moved = moved + classifier.classify(queue, ARGV[i], options, math.min(batch_size, allowed) - moved)
+  if moved == allowed then
+    room.report(queue, keys.kombu_list(queue, ARGV[i]), options)
+  end
 end
-if moved > 0 then
+if needs_lease and moved > 0 then
   call('SET', lease_key, worker_id, 'PX', LEASE_MS)
-else
+elseif needs_lease then
   call('DEL', lease_key)
 end
 return moved

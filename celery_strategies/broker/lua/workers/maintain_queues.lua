@@ -9,8 +9,10 @@ local budget = require('budget')
 local finished = require('finished')
 local hooks = require('hooks')
 local limits = require('limits')
+local messages = require('messages')
 local queues = require('queues')
 local retention = require('retention')
+local room = require('room')
 
 -- How many queues of any worker a call checks for old finished jobs, since a queue may have no worker left.
 local SAMPLED_QUEUES = 5
@@ -27,7 +29,7 @@ local function observe_next_job(queue, priorities)
     return 0
   end
   budget.spend(message)
-  local fingerprint = redis.sha1hex(message)
+  local fingerprint = messages.get_fingerprint(message)
   local previous, since = unpack(call('HMGET', state, 'next_job', 'next_job_since'))
   if previous == fingerprint and (tonumber(since) or math.huge) <= clock.now_ms then
     return clock.now_ms - since
@@ -62,6 +64,9 @@ for i = 2, #ARGV, 2 do
     if queues.note_tenant_rules(options) then
       queues.announce_tenant_rules() -- The last rule has expired, so fetches need not check any more.
     end
+  end
+  if options and room.get_cap(queue) then
+    room.review(queue)
   end
   if options and not next(options) then
     queues.drop_options_if_unused(queue) -- A fetch does so too, but may skip an empty queue.
