@@ -16,6 +16,7 @@ from redis.exceptions import ClusterCrossSlotError, ClusterDownError, MovedError
 from celery_strategies.broker.connection import ConnectFailed, RedisConnection
 from celery_strategies.broker.constants import LAYOUT_ERROR, LAYOUT_VERSION
 from celery_strategies.broker.events import EventBuffer
+from celery_strategies.broker.idle_connections import close_sentinels
 from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import ImproperlyConfigured, unsupported_broker
@@ -264,7 +265,7 @@ class Broker:
             try:
                 yield channel
             finally:
-                _close_sentinels(channel.pool)  # Older versions of Kombu leave them open.
+                close_sentinels(channel.pool)  # Older versions of Kombu leave them open.
 
     def _try_servers(self, connect: Callable[[Connection], T], timeout: float) -> T:
         """Connect to the selected server or, without a selection, to the first one that responds."""
@@ -316,7 +317,7 @@ def _open_bare_connection(server: Connection) -> AbstractConnection:
             ) from None
         raise
     finally:
-        _close_sentinels(pool)
+        close_sentinels(pool)
     return raw
 
 
@@ -335,19 +336,3 @@ def get_address(connection: Connection) -> tuple[object, ...]:
     """Return what tells the servers of a failover list apart."""
     info = connection.info()
     return info["hostname"], info["port"], info["virtual_host"]
-
-
-def close_check_connections(connection: Any) -> None:
-    """Close what a Kombu connection that only publishes has opened to check its channels. Accepts None."""
-    # With broker_write_url, the connection may go to another kind of broker.
-    if connection is not None and connection.transport.driver_type == "redis":
-        for channel in list(connection.transport.channels):
-            channel.async_pool.disconnect(inuse_connections=False)
-            _close_sentinels(channel.async_pool)
-
-
-def _close_sentinels(pool: Any) -> None:
-    """Close the connections over which a redis-py pool has asked for the primary, if it has Sentinels."""
-    if manager := getattr(pool, "sentinel_manager", None):
-        for sentinel in manager.sentinels:
-            sentinel.connection_pool.disconnect(inuse_connections=False)

@@ -12,6 +12,7 @@ from typing import Protocol
 
 from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, RedisConnection
+from celery_strategies.broker.idle_connections import MAX_IDLE_SECONDS
 from celery_strategies.broker.store import Store
 
 logger = logging.getLogger(__name__)
@@ -24,7 +25,7 @@ SPARE_SECONDS = 5
 #: Beyond this share of the server's ``maxclients``, no spare connection is kept. The web processes need the rest.
 MAX_SERVER_SHARE = 0.75
 #: Seconds after which an unused connection gets a PING. Servers, proxies and firewalls drop those that stay silent.
-KEEPALIVE_INTERVAL = 60
+KEEPALIVE_INTERVAL = 45
 
 
 class StoreQueue(Protocol):
@@ -43,9 +44,14 @@ class StoreQueue(Protocol):
 class Shortage(Protocol):
     """What the processes of a worker know about the lack of connections. Times are ``time.monotonic()`` seconds."""
 
-    #: When the sidecar, or a job's result or publish, last failed to connect. These matter more than speed.
+    #: When the sidecar, a slot, or a job's result or publish, last failed to connect. These matter more than speed.
     #: Any failure counts, since a full server cannot give its reason over TLS.
     connect_failed_at: float
+
+
+def is_short(shortage: Shortage) -> bool:
+    """Return whether some part of a worker has lately failed to connect."""
+    return time.monotonic() < shortage.connect_failed_at + SPARE_SECONDS
 
 
 class StorePool:
@@ -81,9 +87,12 @@ class StorePool:
                 timeouts would add up.
         """
         try:
-            return self._idle.get_nowait()
+            store = self._idle.get_nowait()
         except Empty:
             began_at = time.monotonic()
+        else:
+            store.connection.close_if_idle(MAX_IDLE_SECONDS)  # Nothing pings it during a long job.
+            return store
         if for_job:
             self._on_job_waiting(began_at)
         store = self._idle.get()
@@ -117,6 +126,16 @@ class StorePool:
             finally:
                 self.put(store)
 
+    def disconnect_unused(self) -> None:
+        """Close the connection of an idle store. The last one connects again at its next call."""
+        with suppress(Empty):
+            store = self._idle.get_nowait()
+            try:
+                store.connection.flush()
+                store.close()
+            finally:
+                self.put(store)
+
     def _create_queue(self) -> StoreQueue:
         """Return an empty queue on which this kind of slot can block."""
         return SimpleQueue[Store]()
@@ -130,9 +149,7 @@ class StorePool:
 
     def _is_short(self) -> bool:
         """Return whether another part of the worker has lately failed to connect."""
-        return bool(
-            self._shortage and time.monotonic() < self._shortage.connect_failed_at + SPARE_SECONDS
-        )
+        return bool(self._shortage and is_short(self._shortage))
 
     def _on_job_waiting(self, now: float) -> None:
         """Keep the spare connections, and start to open another one."""

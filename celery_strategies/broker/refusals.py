@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 from redis import exceptions
 
 from celery_strategies.broker.connection import is_out_of_memory, is_read_only
+from celery_strategies.broker.idle_connections import watch_pool
 
 FULL = "Redis is full"
 #: redis-py has no classes for these errors.
@@ -72,5 +73,6 @@ def repeat_commands(client: Any, repeat: Repeater) -> Any:
         pipeline.execute = partial(execute_pipeline, pipeline, pipeline.execute)
         return pipeline
 
+    watch_pool(client.connection_pool)
     vars(client).update(execute_command=execute_command, pipeline=create_pipeline)
     return client

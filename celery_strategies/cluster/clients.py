@@ -14,6 +14,7 @@ import redis
 from redis import exceptions
 
 from celery_strategies.broker.connection import RefusedError
+from celery_strategies.broker.idle_connections import watch_pool
 from celery_strategies.cluster.nodes import Address, Cluster, ClusterUnreachableError, get_slot
 
 T = TypeVar("T")
@@ -170,7 +171,7 @@ class RoutingClient(RetryingClient):
         """Return a client that stays with one node."""
         if (address, stall_timeout) not in self._clients:
             params = self._cluster.get_pool_params(lambda: address)
-            pool = redis.ConnectionPool(**params, stall_timeout=stall_timeout)
+            pool = watch_pool(redis.ConnectionPool(**params, stall_timeout=stall_timeout))
             self._clients[address, stall_timeout] = redis.Redis(connection_pool=pool)
         return self._clients[address, stall_timeout]
 

@@ -26,6 +26,7 @@ from celery_strategies.broker.connection import REDIRECT_DELAY, RefusedError
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.store import Store
 from celery_strategies.cluster import routes
+from celery_strategies.broker.idle_connections import watch_pool
 from celery_strategies.cluster.clients import RetryingClient
 from celery_strategies.cluster.nodes import (
     Address,
@@ -234,7 +235,7 @@ class Channel(_KombuChannel):
             return self.pool
         if key_prefix not in self._partition_pools:
             params = self._get_pool_params(self.cluster, key_prefix)
-            self._partition_pools[key_prefix] = redis.ConnectionPool(**params)
+            self._partition_pools[key_prefix] = watch_pool(redis.ConnectionPool(**params))
         return self._partition_pools[key_prefix]
 
     def _disconnect_pools(self) -> None:

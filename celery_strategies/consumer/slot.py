@@ -8,9 +8,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, ConnectionLost
+from celery_strategies.broker.idle_connections import close_unused_connections
 from celery_strategies.broker.models import DeliveryTag, QueueSpec, Reservation
-from celery_strategies.broker.pool import StorePool
+from celery_strategies.broker.pool import StorePool, is_short
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.ipc.table import Phase
@@ -78,6 +79,8 @@ class Slot:
         is_woken = wakeup_number != worker.answered_wakeup
         state.call_number += 1
         self._fetched_at, had_job = time.monotonic(), self.table.phases[self.index] >= Phase.FETCHED
+        if is_short(worker):
+            close_unused_connections()
         store = self.stores.get(for_job=had_job or is_woken)
         try:
             reservation = store.fetch(
@@ -93,8 +96,13 @@ class Slot:
                 preferred_queue=self.preferred_queue,
                 on_timer=self.request_promotion,
             )
+        except REDIS_ERRORS:
+            worker.fetches_fail_since = worker.fetches_fail_since or self._fetched_at
+            raise
         finally:
             self.stores.put(store)
+        worker.has_fetched = True
+        worker.fetches_fail_since = 0
         self.preferred_queue = None
         if self.pending_ack:
             self.last_ack, self.pending_ack = self.pending_ack, None
@@ -155,6 +163,23 @@ class Slot:
             self.table.worker.has_failed_call = True
             self.context.sidecar_wakeup.notify()
         self.context.log_redis_error(error)
+        if isinstance(error, ConnectFailed):
+            self.table.worker.connect_failed_at = time.monotonic()
+            close_unused_connections()
+
+    def on_connect_failed(self) -> None:
+        """Close this process's unused connections for a job that cannot connect, and have the other slots do so too.
+
+        Redis may be at its limit. If each slot kept what it has while it waits for one more, none would go on.
+        """
+        self.table.worker.connect_failed_at = time.monotonic()
+        self._give_up_connections()
+
+    def _give_up_connections(self) -> None:
+        close_unused_connections()
+        # The slots of the other pools share their last connection, and may still run jobs over it.
+        if self.is_child_process:
+            self.stores.disconnect_unused()
 
     def request_promotion(self, delay: float = -math.inf) -> None:
         """Make the sidecar promote a job that is due in *delay* seconds, unless it plans a promotion before that."""
@@ -178,5 +203,7 @@ class Slot:
         needs_recheck = self._fetched_at < self._job_ended_at + RECHECK_DELAY <= time.monotonic()
         if has_failed_over or needs_recheck or self.should_stop:
             return True
+        if is_short(self.table.worker):
+            self._give_up_connections()
         self.stores.keep_alive()
         return False

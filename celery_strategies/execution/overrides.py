@@ -16,6 +16,7 @@ from celery_strategies.broker.constants import (
     LAST_ERROR_PROPERTY,
     SENT_AT_PROPERTY,
 )
+from celery_strategies.broker.idle_connections import watch_publisher
 from celery_strategies.broker.models import with_sequence_header
 from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.current import get_current_delivery
@@ -42,6 +43,8 @@ def override_app(app: Celery) -> Iterator[None]:
         key = get_first_key(app, "worker_cancel_long_running_tasks_on_connection_loss")
         stack.enter_context(override_item(changes, key, False))
         stack.enter_context(override_item(vars(app), "send_task", _wrap_send_task(app)))
+        acquire = partial(_acquire_and_watch, app.producer_or_acquire)
+        stack.enter_context(override_item(vars(app), "producer_or_acquire", acquire))
         stack.enter_context(upstream.wrap_new_backends(app, repeat_backend_writes))
         repeat_backend_writes(app.backend)
         # Another worker in this process may connect and disconnect the same function.
@@ -49,6 +52,16 @@ def override_app(app: Celery) -> Iterator[None]:
         signals.task_failure.connect(receiver, weak=False)
         stack.callback(signals.task_failure.disconnect, receiver)
         yield
+
+
+@contextmanager
+def _acquire_and_watch(acquire: Callable[..., Any], /, *args: object, **kwargs: object) -> Iterator[Any]:
+    """Lend a producer as ``app.producer_or_acquire`` does, and afterwards watch the connections that it has opened."""
+    with acquire(*args, **kwargs) as producer:
+        try:
+            yield producer
+        finally:
+            watch_publisher(producer.connection)
 
 
 def get_first_key(app: Celery, setting: str) -> str:

@@ -75,7 +75,7 @@ def repeat_write(
             if (delivery := _get_waiting_delivery()) is None:
                 raise
         if describe_outage(cause):
-            delivery.slot.table.worker.connect_failed_at = time.monotonic()
+            delivery.slot.on_connect_failed()
         _log_wait(delivery, reason)
         delay = min((attempt + 1) * DELAY_STEP, MAX_DELAY)
         delivery.apply_time_limits_to_wait(time.monotonic() - tried_at + delay)

@@ -23,7 +23,7 @@ class Phase(IntEnum):
 
     #: No slot has this index.
     UNUSED = 0
-    #: The slot has not completed its first fetch.
+    #: The slot has not completed its first fetch, and does not yet wait for ``worker_ready`` either.
     STARTING = 1
     IDLE = 2
     #: The slot holds a job that has not started, or that has stopped in order to yield.
@@ -80,6 +80,11 @@ class WorkerState(SharedStruct):
     heartbeat_at: float
     #: Whether a slot's call to Redis has failed since then.
     has_failed_call: bool
+    #: Whether Redis has answered a fetch of any slot, and since when all fetches have failed, or 0.
+    has_fetched: bool
+    fetches_fail_since: float
+    #: When the sidecar last saw a slot that was working, or that would answer a wakeup.
+    responsive_at: float
     #: When the sidecar last found that its server had become a replica.
     demoted_at: float
     #: When the next heartbeat is due.
@@ -112,7 +117,7 @@ class WorkerState(SharedStruct):
     #: For refused calls, and for failed attempts to connect.
     next_error_log_at: float
     next_connect_log_at: float
-    #: When the sidecar, or a job's result or publish, last failed to connect.
+    #: When the sidecar, a slot, or a job's result or publish, last failed to connect.
     connect_failed_at: float
     #: For jobs that wait to store their result.
     next_write_log_at: float
@@ -225,7 +230,9 @@ class SlotTable:
 
     def is_ready(self) -> bool:
         """Return whether a slot has fetched, or the pool is meant to have none. False while slots crash at startup."""
-        return max(self.phases) > Phase.STARTING or not self.worker.target_slots
+        if not self.worker.target_slots:
+            return not self.worker.starting
+        return self.worker.has_fetched and max(self.phases) > Phase.STARTING
 
     def record_start(self, slot: int, task_name: str) -> None:
         """Count that a slot has started a job of a task. A task that is not in *task_names* is ignored."""

@@ -14,6 +14,11 @@ from celery_strategies.ipc.shared import SharedState
 from celery_strategies.system import get_process_state
 from celery_strategies_plugins.health import ask
 
+#: Seconds without a slot that works or answers, after which a worker needs a restart. An outage of Redis does not count.
+UNRESPONSIVE_SECONDS = 30
+#: Seconds for which Redis may fail all fetches of a worker that is still ready.
+OUTAGE_SECONDS = 10
+
 
 def open_health_socket(path: str) -> int:
     """Listen on a path, in place of a dead worker, and return the descriptor for this worker's sidecars.
@@ -45,10 +50,15 @@ def describe_health(state: SharedState) -> str:
         return "frozen: the main process is suspended"
     if worker.is_stuck:
         return "frozen: the event loop is blocked. The worker's log names the task"
-    if not worker.heartbeat_at or time.monotonic() > worker.heartbeat_at + info.stale_after:
+    now = time.monotonic()
+    if not worker.heartbeat_at or now > worker.heartbeat_at + info.stale_after:
         return "not ready: Redis has accepted no recent heartbeat"
     if not state.table.is_ready():
         return "not ready: no slot has started. If this persists, check the worker's log"
+    if worker.fetches_fail_since and now > worker.fetches_fail_since + OUTAGE_SECONDS:
+        return "not ready: the slots cannot fetch from Redis. The worker's log has the reason"
+    if worker.heartbeat_at > max(worker.responsive_at, worker.connect_failed_at) + UNRESPONSIVE_SECONDS:
+        return "frozen: no slot runs or takes jobs. A signal receiver may be blocking the worker"
     return "ready"
 
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from celery_strategies.broker.models import HeartbeatReply, LockState, QueueOptions
 from celery_strategies.broker.store import Store
 from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL, WorkerConfig
-from celery_strategies.ipc.table import SlotTable
+from celery_strategies.ipc.table import Phase, SlotTable
 from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL
 from celery_strategies.sidecar.context import SidecarContext
 from celery_strategies.system import get_process_state
@@ -113,7 +113,15 @@ class Heartbeat:
         self._reported_stopping = table.worker.stopping
         if get_process_state(context.info.pid) == "T":
             return None
-        self.can_fetch, is_ready = self._has_responsive_idle_slot(), table.is_ready()
+        fetch_count = table.count_fetches()
+        has_fetched = fetch_count != self._fetch_count
+        self._fetch_count = fetch_count
+        # An idle slot that leaves a wakeup unread is stuck.
+        self.can_fetch = table.has_idle_slot() and (has_fetched or not context.slot_wakeup.is_pending())
+        is_ready = table.is_ready()
+        expects_work = is_ready and table.worker.target_slots and not table.worker.stopping
+        if self._is_first or not expects_work or has_fetched or self.can_fetch or self._is_running_job():
+            table.worker.responsive_at = now
         # A worker that cannot fetch lets its locks expire, so that another worker can take over.
         reply = send_heartbeat(
             context.store,
@@ -141,15 +149,16 @@ class Heartbeat:
         self._log_problems(reply.problems, now)
         return reply
 
-    def _has_responsive_idle_slot(self) -> bool:
-        """Return whether a slot is idle, unless a wakeup is unread and no slot has fetched since the last call.
-
-        Records the number of fetches for the next call.
-        """
+    def _is_running_job(self) -> bool:
+        """Return whether a slot holds a job, and its process is alive."""
         table = self._context.table
-        previous, self._fetch_count = self._fetch_count, table.count_fetches()
-        is_stuck = self._fetch_count == previous and self._context.slot_wakeup.is_pending()
-        return table.has_idle_slot() and not is_stuck
+        return any(
+            slot.pid == 0 or get_process_state(slot.pid) not in (None, "Z", "T")
+            for slot, phase in zip(table.slots, table.phases, strict=True)
+            if phase in (Phase.FETCHED, Phase.RUNNING)
+            # The main process clears the pid of a child that has exited.
+            and (slot.pid or self._context.info.pool != "prefork")
+        )
 
     def _log_problems(self, problems: Iterable[str], now: float) -> None:
         """Log the damaged and foreign keys that scripts have met, each at most once in ``ERROR_LOG_INTERVAL``."""

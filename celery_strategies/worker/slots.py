@@ -15,7 +15,7 @@ from celery.worker.pidbox import gPidbox
 from kombu import Connection
 from kombu.pools import ProducerPool
 
-from celery_strategies.broker.connect import close_check_connections
+from celery_strategies.broker.idle_connections import watch_publisher
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.consumer.context import WorkerContext
@@ -122,7 +122,7 @@ class SlotsStep(bootsteps.StartStopStep):
             dispatcher.buffer_group = frozenset()
             # A cold shutdown sends events from a signal handler, which may have interrupted the sending of another.
             dispatcher.mutex = upstream.ReentrantMutex()
-            close_check_connections(dispatcher.connection)
+            watch_publisher(dispatcher.connection)
         consumer.task_consumer.channel.pool.disconnect()  # It has declared the queues, and sends nothing more.
         self.handlers = handlers = ControlHandlers(consumer, self.task_limits)
         handlers.broadcast_state()
@@ -198,8 +198,8 @@ class ReplyProducers(ProducerPool):
     """The producers of replies to remote control."""
 
     def release(self, resource: Any) -> None:
-        """Also close the second connection, which Kombu opens only to check a new channel."""
-        close_check_connections(resource.connection)
+        """Also keep the producer from holding a second connection, or from using a stale one."""
+        watch_publisher(resource.connection)
         super().release(resource)
 
 

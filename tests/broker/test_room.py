@@ -131,7 +131,7 @@ def test_a_server_that_evicts_sorts_until_the_jobs_themselves_nearly_fill_it(fle
     fleet.client.config_set("maxmemory-policy", "volatile-lru")
     fleet.store.set_queue_options("jobs", FAIR)
     store_results(fleet, lambda: fleet.client.info("stats")["evicted_keys"])
-    for batches, is_sorted in ((50, True), (250, False)):
+    for batches, is_sorted in ((50, True), (200, False)):
         for _ in range(batches):
             fleet.client.lpush("jobs", *(build_job() for _ in range(20)))
         fleet.classify()

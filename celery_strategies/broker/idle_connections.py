@@ -1,0 +1,82 @@
+"""Close the connections that Celery and Kombu keep in a worker for results, publishes and replies.
+
+A NAT or a load balancer silently forgets a connection that has been idle, and these have no timeout. A job would hang on
+one. A timeout is no remedy, because a publish that has timed out may have arrived, and would be sent again. So such a
+connection is replaced before its next use.
+
+They are also the first to go when Redis is at its limit of connections.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+from redis.exceptions import ConnectionError as RedisConnectionError
+
+#: Seconds after which an unused connection is not trusted. The usual NATs forget one after four minutes or more.
+MAX_IDLE_SECONDS = 60
+
+#: The watched redis-py pools of this process, by their ``id()``.
+_pools = WeakValueDictionary[int, Any]()
+
+
+def watch_pool(pool: Any) -> Any:
+    """Make a redis-py pool replace its idle connections, once. Return the pool."""
+    if id(pool) in _pools:
+        return pool
+    _pools[id(pool)] = pool
+    watched_at = time.monotonic()
+    released_at = WeakKeyDictionary[Any, float]()
+    get_connection = pool.get_connection
+    release = pool.release
+
+    def get_fresh_connection(*args: object, **options: object) -> object:
+        oldest_trusted = time.monotonic() - MAX_IDLE_SECONDS
+        try:
+            connection = get_connection(*args, **options)
+        except RedisConnectionError:
+            close_unused_connections()  # Celery and Kombu try again for some time before they raise.
+            raise
+        if released_at.get(connection, watched_at) < oldest_trusted:
+            connection.disconnect()  # Its first command connects again.
+        return connection
+
+    def release_and_note(connection: object) -> None:
+        released_at[connection] = time.monotonic()
+        release(connection)
+        close_sentinels(pool)
+
+    vars(pool).update(get_connection=get_fresh_connection, release=release_and_note)
+    close_sentinels(pool)
+    return pool
+
+
+def watch_publisher(connection: Any) -> None:
+    """Watch the pools of a Kombu connection that only publishes. Accepts None.
+
+    Also closes the second connection that Kombu opens for each channel, which it only uses for a first ``PING``.
+    """
+    # With broker_write_url, the connection may go to another kind of broker.
+    if connection is not None and connection.transport.driver_type == "redis":
+        for channel in list(connection.transport.channels):
+            if id(channel.pool) not in _pools:
+                watch_pool(channel.pool)
+                channel.async_pool.disconnect(inuse_connections=False)
+                close_sentinels(channel.async_pool)
+
+
+def close_unused_connections() -> None:
+    """Close the connections of the watched pools that no call is using now."""
+    # Unlike iteration, valuerefs() is safe while other threads add pools.
+    for reference in _pools.valuerefs():
+        if pool := reference():
+            pool.disconnect(inuse_connections=False)
+
+
+def close_sentinels(pool: Any) -> None:
+    """Close the connections over which a redis-py pool has asked for the primary, if it has Sentinels."""
+    if manager := getattr(pool, "sentinel_manager", None):
+        for sentinel in manager.sentinels:
+            sentinel.connection_pool.disconnect(inuse_connections=False)
