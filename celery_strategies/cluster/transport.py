@@ -23,10 +23,10 @@ from kombu.transport import redis as kombu_redis
 from kombu.utils.url import url_to_parts
 
 from celery_strategies.broker.connection import REDIRECT_DELAY, RefusedError
+from celery_strategies.broker.idle_connections import watch_pool
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.store import Store
 from celery_strategies.cluster import routes
-from celery_strategies.broker.idle_connections import watch_pool
 from celery_strategies.cluster.clients import RetryingClient
 from celery_strategies.cluster.nodes import (
     Address,

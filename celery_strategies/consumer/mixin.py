@@ -261,7 +261,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         """Claim and report one failed or cancelled job of the worker's queues, and return whether there was one."""
         slot, context = self._slot, self._slot.context
         slot.table.worker.has_unreported_jobs = False
-        claim_ms = int(context.settings.stale_after * 1000)
+        claim_ms = int(context.settings.takeover_after * 1000)
         with slot.stores.acquire() as store:
             job = store.claim_report(context.control_log.options, claim_ms)
         if job is None:

@@ -55,7 +55,9 @@ def override_app(app: Celery) -> Iterator[None]:
 
 
 @contextmanager
-def _acquire_and_watch(acquire: Callable[..., Any], /, *args: object, **kwargs: object) -> Iterator[Any]:
+def _acquire_and_watch(
+    acquire: Callable[..., Any], /, *args: object, **kwargs: object
+) -> Iterator[Any]:
     """Lend a producer as ``app.producer_or_acquire`` does, and afterwards watch the connections that it has opened."""
     with acquire(*args, **kwargs) as producer:
         try:

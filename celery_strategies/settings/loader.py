@@ -31,6 +31,8 @@ RECOMMENDED = {
     "strategies_fair_share": True,
     "strategies_fair_share_by": "time",
 }
+#: With fewer heartbeats in a lease, a worker would not survive one connection that has gone silent.
+HEARTBEATS_PER_LEASE = 4
 
 
 class _Entry(NamedTuple):
@@ -98,6 +100,10 @@ def read_settings(
     for name, error in _find_conflicts(Settings(**values), keys):
         del values[name]
         errors.append(error)
+    shortest_lease = HEARTBEATS_PER_LEASE * values.get("heartbeat_interval", 0)
+    values["takeover_after"] = values.get(
+        "stale_after", max(Settings.takeover_after, shortest_lease)
+    )
     return Settings(**values), errors
 
 
@@ -217,8 +223,7 @@ def _find_conflicts(
             requirement = f"must be below the lowest number of priority levels, which is {fewest}"
             yield conflict("default_priority", requirement)
 
-    # With fewer heartbeats in a lease, a worker would not survive one connection that has gone silent.
-    if 4 * settings.heartbeat_interval > settings.stale_after:
+    if HEARTBEATS_PER_LEASE * settings.heartbeat_interval > settings.stale_after:
         lease = f"{keys.get('stale_after', 'strategies_stale_after')} ({settings.stale_after:g})"
         yield conflict("heartbeat_interval", f"must be at most a quarter of {lease}")
 

@@ -57,7 +57,10 @@ def describe_health(state: SharedState) -> str:
         return "not ready: no slot has started. If this persists, check the worker's log"
     if worker.fetches_fail_since and now > worker.fetches_fail_since + OUTAGE_SECONDS:
         return "not ready: the slots cannot fetch from Redis. The worker's log has the reason"
-    if worker.heartbeat_at > max(worker.responsive_at, worker.connect_failed_at) + UNRESPONSIVE_SECONDS:
+    if (
+        worker.heartbeat_at
+        > max(worker.responsive_at, worker.connect_failed_at) + UNRESPONSIVE_SECONDS
+    ):
         return "frozen: no slot runs or takes jobs. A signal receiver may be blocking the worker"
     return "ready"
 

@@ -117,10 +117,18 @@ class Heartbeat:
         has_fetched = fetch_count != self._fetch_count
         self._fetch_count = fetch_count
         # An idle slot that leaves a wakeup unread is stuck.
-        self.can_fetch = table.has_idle_slot() and (has_fetched or not context.slot_wakeup.is_pending())
+        self.can_fetch = table.has_idle_slot() and (
+            has_fetched or not context.slot_wakeup.is_pending()
+        )
         is_ready = table.is_ready()
         expects_work = is_ready and table.worker.target_slots and not table.worker.stopping
-        if self._is_first or not expects_work or has_fetched or self.can_fetch or self._is_running_job():
+        if (
+            self._is_first
+            or not expects_work
+            or has_fetched
+            or self.can_fetch
+            or self._is_running_job()
+        ):
             table.worker.responsive_at = now
         # A worker that cannot fetch lets its locks expire, so that another worker can take over.
         reply = send_heartbeat(

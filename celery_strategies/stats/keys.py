@@ -3,6 +3,7 @@
 TEMPLATES = {
     "usage": "{<queue>}:usage",
     "usage_bucket": "{<queue>}:usage:<bucket>",
+    "usage_log": "{<queue>}:usage_log",
     "usage_queues": "usage_queues",
     "usage_report_number": "usage_report_number:<id>",
 }

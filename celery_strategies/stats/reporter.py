@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterator
@@ -12,20 +11,14 @@ from celery_strategies.broker.models import HeartbeatReply, is_broadcast_queue
 from celery_strategies.broker.store import Store
 from celery_strategies.ipc.shared import SharedState
 from celery_strategies.stats.models import Usage, UsageByTenant
-from celery_strategies.stats.store import find_queues_with_counts, send_report
-
-logger = logging.getLogger(__name__)
+from celery_strategies.stats.store import compact_log, find_unsettled_queues, send_report
 
 #: Seconds between two reports of a busy worker. A machine that fails loses the usage since the last one.
 REPORT_INTERVAL = 1
-#: In that time, a queue gets at most this many reports, so that few collide. A worker also sends at most this many.
+#: In that time, a queue gets at most this many reports. A worker also sends at most this many.
 MAX_REPORTS = 20
 #: Seconds between two reports for a queue that starts no jobs. Its jobs can still fail, and a report dates that.
 IDLE_REPORT_INTERVAL = 60
-#: A report that collides this often waits for the next turn. More attempts would only add to a congestion.
-MAX_COLLISIONS = 3
-#: For how many seconds a worker that stops repeats reports that collide.
-FINISH_TIMEOUT = 2
 
 
 class UsageReporter:
@@ -51,33 +44,28 @@ class UsageReporter:
         """
         self.next_run = time.monotonic() + self._interval
         yield from self._send(store)
-        if not self._unconfirmed:
-            reports, state = self._collect(store), self._worker.table.worker
-            busy_queues = sum(bool(each.tenants) for each in reports.values())
-            self.next_run += REPORT_INTERVAL * (max(0, busy_queues - 1) // MAX_REPORTS)
-            for queue, report in reports.items():
-                state.usage_report_number += 1
-                self._unconfirmed.append((state.usage_report_number, queue, report))
-            yield from self._send(store)
+        reports = self._collect(store)
+        busy_queues = sum(bool(report.tenants) for report in reports.values())
+        self.next_run += REPORT_INTERVAL * (max(0, busy_queues - 1) // MAX_REPORTS)
+        state = self._worker.table.worker
+        for queue, report in reports.items():
+            state.usage_report_number += 1
+            self._unconfirmed.append((state.usage_report_number, queue, report))
+        yield from self._send(store)
 
     def finish(self, store: Store) -> None:
         """Send a last report, without yielding."""
-        deadline = time.monotonic() + FINISH_TIMEOUT
         list(self.run(store))
-        while self._unconfirmed and time.monotonic() < deadline:
-            list(self.run(store))
-        if queues := ", ".join(queue for _, queue, _ in self._unconfirmed):
-            logger.warning("The statistics of %s lack this worker's last seconds", queues)
 
     def _send(self, store: Store) -> Iterator[None]:
-        """Send the unconfirmed reports in order, unless other workers keep writing first."""
-        collisions = 0
-        while self._unconfirmed and collisions < MAX_COLLISIONS:
-            if (yield from send_report(store, self._worker.worker_id, *self._unconfirmed[0])):
-                self._unconfirmed.popleft()
-                collisions = 0
-            else:
-                collisions += 1
+        """Send the unconfirmed reports in order."""
+        while self._unconfirmed:
+            number, queue, report = self._unconfirmed[0]
+            is_log_due = send_report(store, self._worker.worker_id, number, queue, report)
+            self._unconfirmed.popleft()
+            yield
+            if is_log_due:
+                yield from compact_log(store, queue)
 
     def _collect(self, store: Store) -> dict[str, UsageByTenant]:
         """Read the run log, and return the reports by queue."""
@@ -87,7 +75,7 @@ class UsageReporter:
             names = [
                 name for name in self._worker.control_log.options if not is_broadcast_queue(name)
             ]
-            reports = dict.fromkeys(find_queues_with_counts(store, names), UsageByTenant())
+            reports = dict.fromkeys(find_unsettled_queues(store, names), UsageByTenant())
         tenants = defaultdict[str, dict[str | None, Usage]](lambda: defaultdict(Usage))
         ages = defaultdict[str, float](float)
         for queue, tenant, seconds, is_start, wait, age in self._worker.runs.read():

@@ -1,18 +1,19 @@
 """Read and write the statistics in Redis.
 
-A worker reads a queue's totals and current buckets, adds its report, and writes them back unless another worker has
-done so meanwhile. The scripts' latest counts join that report. Until then, a reader adds them by itself.
+A worker appends its report to the queue's *log*, together with the scripts' latest counts. That writes only what has
+changed. Now and then, a worker *compacts* the log: it adds the reports to the queue's totals and buckets, and writes
+those back unless another worker has done so meanwhile. Until then, a reader adds the log and the counts by itself.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Generator, Sequence
-from dataclasses import replace
-from itertools import chain
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from celery_strategies.broker.batching import execute_batched
@@ -45,21 +46,29 @@ def get_usage(
     No interval begins before the queue's first report, or ends after *now*.
     """
     resolution, key = Resolution.select(period), _get_key(store, "usage", queue)
+    log_key = _get_key(store, "usage_log", queue)
     starts = resolution.list_starts(now - period, now)
-    # A report between these reads would make a counter jump and go back. The last read detects that. A transaction or
+    # A report between these reads would make a counter jump and go back. The last reads detect that. A transaction or
     # a script would be simpler, but a full Redis refuses the first, and a user who may only read the second.
     commands: list[Command] = [
         ("HMGET", key, "version", "totals"),
         ("MGET", *(_get_bucket_key(store, queue, resolution, start) for start in starts)),
+        ("GET", log_key),
         *(("HGETALL", each) for each in store.keys.stats(queue)),
+        ("STRLEN", log_key),
         ("HGET", key, "version"),
     ]
     while True:
-        (version, encoded), values, *counts, latest_version = execute_batched(store, commands)
-        if version == latest_version:
+        (version, encoded), values, log, *counts, log_length, latest_version = execute_batched(
+            store, commands
+        )
+        if version == latest_version and log_length == len(log or b""):
             break
 
     totals, counted = _decode(queue, Totals.decode, encoded), _decode(queue, _parse_counts, counts)
+    reports = _parse_log(queue, log)
+    for report in reports:
+        totals.add(report)
     # Not with the latest failures: a report may yet name their tenant, and this counter would then decrease.
     others = Usage.add_up([totals.others])
     if counted.end:
@@ -69,35 +78,57 @@ def get_usage(
     for start, value in zip(starts, values, strict=True):
         if (end := start + resolution.interval) > first:
             bucket = _decode(queue, Bucket.decode, value)
-            bucket.add_part(counted, start, end)
+            for report in (*reports, counted):
+                bucket.add_part(report, start, end)
             intervals.append(bucket.get_usage(max(start, first), min(now, end)))
     tenants = totals.get_usage(0, 0).tenants
     return UsageCounters(totals.total, tenants, others, totals.tasks), intervals
 
 
-def find_queues_with_counts(store: Store, queues: Sequence[str]) -> list[str]:
-    """Return those of some queues for which the scripts have counted something since the last report."""
-    found = execute_batched(store, [("EXISTS", *store.keys.stats(each)) for each in queues])
+def find_unsettled_queues(store: Store, queues: Sequence[str]) -> list[str]:
+    """Return those of some queues that have counts which no report has taken, or a log to compact."""
+    commands: list[Command] = [
+        ("EXISTS", *store.keys.stats(queue), _get_key(store, "usage_log", queue))
+        for queue in queues
+    ]
+    found = execute_batched(store, commands)
     return [queue for queue, exists in zip(queues, found, strict=True) if exists]
 
 
 def send_report(
     store: Store, worker_id: str, number: int, queue: str, report: UsageByTenant
-) -> Generator[None, None, bool]:
-    """Add a worker's report, which ends now, and the scripts' counts to a queue's statistics.
+) -> bool:
+    """Add a worker's report, which ends now, and the scripts' counts to a queue's log.
 
-    Redis ignores a report unless its *number* is higher than the worker's last. The work can take 20 ms, for which a
-    wakeup must not wait, so this yields after each bucket.
+    Redis ignores a report unless its *number* is higher than the worker's last.
 
     Returns:
-        False if another worker has written first. The caller must then try again.
+        Whether it is time for :func:`compact_log`.
     """
-    now_ms, version, encoded, *counts = store.run_script("read_usage", queue)
-    now, totals = now_ms / 1000, _decode(queue, Totals.decode, encoded)
-    counted = _decode(queue, _parse_counts, counts)
-    report = replace(report, start=now - report.seconds, end=now)
-    # The buckets of the last report are written too, so that they shrink if they have ended.
-    periods = (totals.updated_at,) * 2, (counted.start, counted.end), (report.start, now)
+    fields = {
+        "seconds": report.seconds,
+        "tenants": {name or "": usage for name, usage in report.tenants.items()},
+        "others": report.others,
+        "tasks": report.tasks,
+    }
+    encoded = json.dumps(fields, separators=(",", ":"), default=lambda figures: figures.dump())
+    return bool(store.run_script("add_report", queue, worker_id, number, encoded))
+
+
+def compact_log(store: Store, queue: str) -> Iterator[None]:
+    """Move the reports in a queue's log to its totals and buckets, unless another worker does so first.
+
+    The work can take 50 ms, for which a wakeup must not wait, so this yields after each bucket.
+    """
+    now_ms, version, encoded, log = store.run_script("read_usage", queue)
+    if not log:
+        return
+    now = now_ms / 1000
+    totals = _decode(queue, Totals.decode, encoded)
+    reports = _parse_log(queue, log)
+    # The buckets of the last compaction are written too, so that they shrink if they have ended.
+    periods = [(totals.updated_at, totals.updated_at), (now, now)]
+    periods += ((report.start, report.end) for report in reports)
     changed = [
         (resolution, start)
         for resolution in RESOLUTIONS
@@ -108,19 +139,17 @@ def send_report(
     values, buckets = store.connection.execute("MGET", *keys), list[Argument]()
     for (resolution, start), value in zip(changed, values, strict=True):
         bucket, end = _decode(queue, Bucket.decode, value), start + resolution.interval
-        bucket.add_part(counted, start, end)
-        bucket.add_part(report, start, end)
+        for report in reports:
+            bucket.add_part(report, start, end)
         if end <= now:
             fitting = _count_fitting_tenants(store) if len(bucket.tenants) > 1 else 1
             bucket.shrink(min(resolution.tenants, fitting), resolution.tasks)
         ttl = math.ceil(end + resolution.retention - now)
         buckets += f"{resolution.interval}:{start}", ttl, bucket.encode()
         yield
-    if counted.end:
-        totals.add(counted)
-    totals.add(report)
-    arguments = (version, totals.encode(), len(changed), len(counts[0]), *chain(buckets, *counts))
-    return bool(store.run_script("write_usage", queue, worker_id, number, *arguments))
+    for report in reports:
+        totals.add(report)
+    store.run_script("write_usage", queue, version, len(log), totals.encode(), *buckets)
 
 
 def _count_fitting_tenants(store: Store) -> int:
@@ -130,6 +159,30 @@ def _count_fitting_tenants(store: Store) -> int:
     queues = store.connection.execute("ZCARD", _get_key(store, "usage_queues")) or 1
     buckets = queues * sum(each.retention // each.interval for each in RESOLUTIONS)
     return max(1, int(max(MIN_MEMORY, MEMORY_SHARE * (maxmemory or 0)) / buckets / TENANT_BYTES))
+
+
+def _parse_log(queue: str, log: bytes | None) -> list[UsageByTenant]:
+    """Return the reports in a queue's log, oldest first."""
+    lines = (log or b"").splitlines()
+    return [
+        report for line in lines for report in _decode(queue, partial(_parse_line, queue), line)
+    ]
+
+
+def _parse_line(queue: str, line: bytes | None) -> list[UsageByTenant]:
+    """Return the scripts' counts, if there are any, and the worker's report in a line of ``add_report.lua``."""
+    if line is None:
+        return []
+    end_ms, fields, hashes = json.loads(line.decode(errors="replace"))
+    report = UsageByTenant(
+        start=end_ms / 1000 - fields["seconds"],
+        end=end_ms / 1000,
+        tenants={name or None: Usage.load(usage) for name, usage in fields["tenants"].items()},
+        others=Usage.load(fields["others"]),
+        tasks={name: Stats.load(stats) for name, stats in fields["tasks"].items()},
+    )
+    counted = _decode(queue, _parse_counts, [[word.encode() for word in flat] for flat in hashes])
+    return [counted, report] if counted.end else [report]
 
 
 def _parse_counts(hashes: list[list[bytes]] | None) -> UsageByTenant:
@@ -156,7 +209,7 @@ def _decode(queue: str, decode: Callable[[Any], T], stored: object) -> T:
     """Decode a stored value. One that is damaged is logged, and treated as absent."""
     try:
         return decode(stored)
-    except (zlib.error, AttributeError, TypeError, ValueError) as error:
+    except (zlib.error, AttributeError, KeyError, TypeError, ValueError) as error:
         logger.warning("Ignoring invalid statistics of queue %s: %r", queue, error)
         return decode(None)
 

@@ -15,9 +15,9 @@ from celery.worker.pidbox import gPidbox
 from kombu import Connection
 from kombu.pools import ProducerPool
 
-from celery_strategies.broker.idle_connections import watch_publisher
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.full_redis import allow_declarations_when_full
+from celery_strategies.broker.idle_connections import watch_publisher
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.ipc.dormancy import get_interval
 from celery_strategies.ipc.table import WorkerState

@@ -439,7 +439,7 @@ class RandomRun(LongJobSimulation):
     def report_usage(self) -> None:
         """Send a report, which may be repeated, also much later. Another is often halfway until the next time."""
         if self.chance(0.7):
-            self.usage.end_slow_reports()
+            self.usage.end_compactions()
         queue, choice = self.draw_queue(), self.random.choice
         call = self.usage.report(choice(self.workers).id, queue, choice(self.tenants))
         self.store.loses_next_reply = self.chance(0.3)
@@ -447,7 +447,7 @@ class RandomRun(LongJobSimulation):
         self.sent_calls.append(call)
         self.usage.check(queue)
         if self.chance(0.4):
-            self.usage.begin_slow_report(self.draw_queue(), choice(self.tenants))
+            self.usage.begin_compaction(self.draw_queue())
 
     def retry_failed_job(self) -> None:
         queue = self.draw_queue()

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter, defaultdict
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from celery_strategies.broker.store import Store
 from celery_strategies.stats.models import Usage, UsageByTenant
-from celery_strategies.stats.store import get_usage, send_report
-from tests.support.usage import report_usage, run_to_end
+from celery_strategies.stats.store import compact_log, get_usage
+from tests.support.usage import report_usage
 
 ONE_SECOND = Usage(slot_seconds=1)
 ONE_SECOND.add_start(2)
@@ -22,8 +22,8 @@ class UsageModel:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._numbers = itertools.count(1)
-        #: The reports that have read the statistics, and not written them yet. Each is from a worker of its own.
-        self._halfway: list[tuple[Generator[None, None, bool], str, str | None]] = []
+        #: The compactions that have read the statistics, and not written them yet.
+        self._halfway: list[tuple[Iterator[None], str]] = []
         self._succeeded = Counter[str]()
         self._expected = defaultdict[str, dict[str | None, Usage]](lambda: defaultdict(Usage))
 
@@ -36,19 +36,17 @@ class UsageModel:
         report = UsageByTenant(tenants={tenant: ONE_SECOND})
         return partial(report_usage, self._store, worker_id, next(self._numbers), queue, report)
 
-    def begin_slow_report(self, queue: str, tenant: str | None) -> None:
-        report = UsageByTenant(tenants={tenant: ONE_SECOND})
-        steps = send_report(self._store, f"slow{next(self._numbers)}", 1, queue, report)
-        next(steps)
-        self._halfway.append((steps, queue, tenant))
+    def begin_compaction(self, queue: str) -> None:
+        steps = compact_log(self._store, queue)
+        next(steps, None)
+        self._halfway.append((steps, queue))
 
-    def end_slow_reports(self) -> None:
-        """Jobs may have ended and other workers may have reported meanwhile. A report counts if Redis says so."""
+    def end_compactions(self) -> None:
+        """Jobs may have ended, and other workers may have reported or compacted meanwhile."""
         while self._halfway:
-            steps, queue, tenant = self._halfway.pop()
+            steps, queue = self._halfway.pop()
             self.check(queue)
-            if run_to_end(steps):
-                self._expected[queue][tenant].add(ONE_SECOND)
+            list(steps)
             self.check(queue)
 
     def check(self, queue: str) -> None:

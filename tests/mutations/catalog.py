@@ -62,18 +62,18 @@ MUTATIONS = {
         "fetched_at[a] < fetched_at[b]",
     ),
     "repeated-report-counts-twice": Mutation(
-        "stats/lua/write_usage.lua", "tonumber(number) <= (", "tonumber(number) < ("
+        "stats/lua/add_report.lua", "tonumber(number) <= (", "tonumber(number) < ("
     ),
     "failure-loses-its-tenant": Mutation(
         "broker/lua/base/_stats.lua",
         "  count_for_tenant(queue, subqueue)",
         "  count_for_tenant(queue)",
     ),
-    "report-leaves-its-counts": Mutation(
-        "stats/lua/write_usage.lua", "left > 0 and left", "ARGV[i + 1]"
+    "report-leaves-its-counts": Mutation("stats/lua/add_report.lua", "stats.delete(queue)"),
+    "compaction-drops-newer-reports": Mutation(
+        "stats/lua/write_usage.lua", "later_reports == ''", "true"
     ),
-    "report-drops-newer-counts": Mutation("stats/lua/write_usage.lua", "left > 0 and left", "nil"),
-    "report-overwrites-another": Mutation(
+    "compaction-overwrites-another": Mutation(
         "stats/lua/write_usage.lua", "or '') ~= version then", "or '') == 'x' then"
     ),
     "bystander-is-blamed": Mutation(

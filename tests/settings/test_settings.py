@@ -88,7 +88,7 @@ def test_valid_values_are_normalized(name: str, value: Any, expected: Any) -> No
         ("polling_interval", math.nan, "must be a number of seconds from 0.001 to 60"),
         ("stale_after", 1, "must be a number of seconds from 2 to 3600"),
         ("heartbeat_interval", 0.1, "must be a number of seconds from 0.5 to 10"),
-        ("heartbeat_interval", 3.0, "must be at most a quarter of strategies_stale_after (10)"),
+        ("heartbeat_interval", 8.0, "must be at most a quarter of strategies_stale_after (30)"),
         ("max_deliveries", -1, "must be an integer of at least 0"),
         ("single_active_consumer", "orders", "must be a list of queue names"),
         ("fair_share", 1, "must be a callable or an import path"),

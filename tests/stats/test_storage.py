@@ -16,10 +16,10 @@ from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.broker.operations import queries
 from celery_strategies.stats.buckets import MAX_COUNTED_TENANTS, RESOLUTIONS, Bucket, Totals
 from celery_strategies.stats.models import MAX_PERIOD, Stats, Usage, UsageByTenant
-from celery_strategies.stats.store import get_usage, send_report
+from celery_strategies.stats.store import compact_log, get_usage, send_report
 from tests.broker.fleet import FAIR, Fleet
 from tests.support.redis_server import IS_KVROCKS
-from tests.support.usage import report_usage, run_to_end
+from tests.support.usage import report_usage
 
 TOTALS = "strategies:{jobs}:usage"
 
@@ -45,6 +45,9 @@ class Stored:
         report = report.keep_heaviest(MAX_USAGE_NAMES)
         report_usage(self.store, "worker", next(self.numbers), "jobs", report)
 
+    def compact(self):
+        list(compact_log(self.store, "jobs"))
+
     def read(self, period=300):
         return get_usage(self.store, "jobs", queries.get_time(self.store), period)
 
@@ -69,7 +72,9 @@ class Stored:
             for each in RESOLUTIONS
             for start in each.list_starts(0, now)
         ]
-        return sum(self.fleet.client.memory_usage(key, 0) or 0 for key in (TOTALS, *keys))
+        return sum(
+            self.fleet.client.memory_usage(key, 0) or 0 for key in (TOTALS, f"{TOTALS}_log", *keys)
+        )
 
 
 @pytest.fixture
@@ -193,14 +198,33 @@ def test_a_late_report_is_spread_over_the_time_that_it_covers(stored, clock):
 
 
 @pytest.mark.parametrize("steps", range(1, 4))
-def test_of_two_workers_that_report_at_once_the_second_must_try_again(stored, fleet, steps):
-    slow = send_report(fleet.store, "slow", 1, "jobs", build_report({"acme": 1}))
+@pytest.mark.parametrize("is_overtaken", [True, False])
+def test_a_report_during_a_compaction_counts_once(stored, fleet, steps, is_overtaken):
+    send_report(fleet.store, "slow", 1, "jobs", build_report({"acme": 1}))
+    slow = compact_log(fleet.store, "jobs")
     for _ in range(steps):
         next(slow)
-    stored.send(build_report({"acme": 2}))
-    assert not run_to_end(slow)
-    report_usage(fleet.store, "slow", 1, "jobs", build_report({"acme": 1}))
+    send_report(fleet.store, "fast", 1, "jobs", build_report({"acme": 2}))
+    if is_overtaken:
+        stored.compact()
+    list(slow)
     assert stored.get_counters().total == stored.get_period(300).total == Usage(3, 2)
+
+
+def test_a_report_writes_what_has_changed_and_not_the_figures_of_all_tenants(stored, fleet, clock):
+    def count_bytes():
+        stats = fleet.client.info("stats")
+        return stats["total_net_input_bytes"] + stats["total_net_output_bytes"]
+
+    stored.send(build_report(draw_light_tenants(Random(1))))
+    before = count_bytes()
+    for _ in range(100):
+        clock.advance(1)
+        stored.send(build_report({"acme": 1}, length=1))
+    assert count_bytes() - before < 100 * 1000
+    expected = stored.get_counters(), stored.get_period(300)
+    stored.compact()
+    assert (stored.get_counters(), stored.get_period(300)) == expected
 
 
 def test_a_report_between_two_commands_of_a_reader_changes_nothing(stored, fleet, monkeypatch):
@@ -217,14 +241,15 @@ def test_a_report_between_two_commands_of_a_reader_changes_nothing(stored, fleet
     assert get_usage(fleet.store, "jobs", 0, 300)[0].total == Usage(failures=1)
 
 
-def test_a_failure_during_a_report_counts_once_and_makes_no_counter_decrease(stored, fleet):
+def test_a_failure_during_a_compaction_counts_once_and_makes_no_counter_decrease(stored, fleet):
     stored.send(build_report({f"light-{number}": 1 for number in range(MAX_COUNTED_TENANTS)}))
     stored.fail_job("whale")
-    slow = send_report(fleet.store, "slow", 1, "jobs", build_report({"whale": 100}))
+    send_report(fleet.store, "slow", 1, "jobs", build_report({"whale": 100}))
+    slow = compact_log(fleet.store, "jobs")
     next(slow)
     stored.fail_job("whale")
     before = stored.get_counters()
-    assert run_to_end(slow)
+    list(slow)
     after = stored.get_counters()
     assert (
         before.total.failures == after.total.failures == stored.get_period(300).total.failures == 2
@@ -235,8 +260,9 @@ def test_a_failure_during_a_report_counts_once_and_makes_no_counter_decrease(sto
 def test_every_key_expires_and_a_bucket_does_so_when_no_period_needs_it(stored, fleet, clock):
     clock.advance(3600 - clock.time() % 3600)
     stored.send(build_report({"acme": 1}))
+    stored.send(build_report({"acme": 1}))
     ttls = sorted(map(fleet.client.ttl, fleet.client.keys("strategies:*usage*")))
-    assert ttls == pytest.approx([615, 3600, 7800, 90_000, 604_800, 604_800], abs=10)
+    assert ttls == pytest.approx([615, 3600, 7800, 90_000, 604_800, 604_800, 604_800], abs=10)
 
 
 def test_failures_of_many_tenants_are_summed_beyond_fifty_names(stored, fleet):
@@ -282,13 +308,15 @@ def test_damaged_figures_are_logged_and_dropped(stored, fleet, clock, caplog, da
     fleet.client.mset(dict.fromkeys(fleet.client.keys(f"{TOTALS}:*"), damage))
     fleet.client.hset("strategies:{jobs}:stats", "x", "x")
     stored.send(build_report({"acme": 1}))
-    assert caplog.text.count("Ignoring invalid statistics of queue jobs") == 5
+    fleet.client.append(f"{TOTALS}_log", "[1, {}, 2]\n")
+    stored.compact()
+    assert caplog.text.count("Ignoring invalid statistics of queue jobs") == 6
     caplog.clear()
     assert (stored.get_counters().total, caplog.text) == (Usage(1, 1), "")
 
 
 def test_a_refused_read_is_an_error_and_not_an_empty_history(fleet, monkeypatch):
-    refusals = [ResponseError("NOPERM")] * 5
+    refusals = [ResponseError("NOPERM")] * 7
     monkeypatch.setattr(fleet.store.connection, "pipeline", lambda *_: refusals)
     with pytest.raises(ResponseError, match="NOPERM"):
         get_usage(fleet.store, "jobs", 0, 300)
@@ -328,6 +356,7 @@ def test_older_intervals_keep_the_busiest_tasks_and_the_total(stored, clock, res
     stored.send(UsageByTenant(tasks={f"task{n}": Stats(succeeded=n) for n in range(1, 101)}))
     clock.advance(resolution.interval)
     stored.send(build_report({}))
+    stored.compact()
     _, (ended, _) = stored.read(resolution.retention)
     assert (len(ended.tasks), ended.tasks["task100"].succeeded) == (names, 100)
     assert Stats.add_up(ended.tasks.values()).succeeded == 5050

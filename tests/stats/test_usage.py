@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 from unittest.mock import Mock
 
@@ -335,37 +334,16 @@ def test_a_sidecar_that_is_stopped_during_a_report_completes_it(worker, send, re
     assert read().usage.total.starts == 1
 
 
-def test_a_report_that_keeps_colliding_waits_for_the_next_turn_and_counts_once(worker, send, read):
-    usage_reporter, store, rivals = reporter.UsageReporter(worker.context), worker.context.store, 0
+def test_reports_count_once_while_another_worker_keeps_compacting(worker, send, read, clock):
+    usage_reporter = reporter.UsageReporter(worker.context)
+    store = worker.context.store
     send("a", tenant="acme")
     worker.step()
-    for _ in usage_reporter.run(store):
-        rivals += 1
-        report_usage(store, "rival", rivals, "jobs", UsageByTenant(tenants={"zed": Usage(0, 1)}))
-    assert list(read().usage.tenants) == ["zed"]
-    send("b", tenant="acme")
-    worker.step()
-    usage_reporter.finish(store)
-    starts = {name: each.starts for name, each in read().usage.tenants.items()}
-    assert starts == {"acme": 2, "zed": rivals}
-
-
-@pytest.mark.parametrize(("collisions", "starts"), [(10, 1), (10**9, 0)])
-def test_a_stopping_worker_repeats_a_report_that_collides_but_not_for_ever(
-    worker, send, read, monkeypatch, caplog, collisions, starts
-):
-    attempts, send_report = itertools.count(), reporter.send_report
-
-    def collide(*arguments):
-        return next(attempts) >= collisions and (yield from send_report(*arguments))
-
-    monkeypatch.setattr(reporter, "send_report", collide)
-    monkeypatch.setattr(reporter, "time", Mock(monotonic=itertools.count(0, 0.1).__next__))
-    send("a", tenant="acme")
-    worker.step()
-    worker.stop()
-    assert read().usage.total.starts == starts
-    assert ("The statistics of jobs lack" in caplog.text) == (starts == 0)
+    for number, _ in enumerate(usage_reporter.run(store), 1):
+        clock.advance(31)
+        report_usage(store, "rival", number, "jobs", UsageByTenant(tenants={"zed": Usage(0, 1)}))
+    starts = {name: usage.starts for name, usage in read().usage.tenants.items()}
+    assert starts == {"acme": 1, "zed": number}
 
 
 def test_an_idle_worker_dates_the_failures_of_jobs_that_never_start(

@@ -48,6 +48,8 @@ class WorkerInfo:
     #: How many succeeded jobs each of the worker's queues keeps, and the tasks whose arguments are left out of those.
     keep_succeeded: int = 0
     private_tasks: tuple[str, ...] = ()
+    #: The lease, in seconds, while the worker has a queue with a single active consumer, or a standby.
+    takeover_after: float | None = None
 
     @property
     def dormant_interval(self) -> float:

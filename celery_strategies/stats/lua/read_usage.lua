@@ -1,9 +1,8 @@
--- Read what a worker needs to add a report to a queue's statistics.
+-- Read what a worker needs to compact a queue's log of reports.
 -- ARGV: prefix, queue
--- Returns: {the time in ms, the version and the totals (both optional), the two hashes of _stats.lua}
+-- Returns: {the time in ms, the version, the totals, the log}, of which the last three are optional
 -- Safe to repeat: it only reads.
 
 local queue = ARGV[2]
 local version, totals = unpack(call('HMGET', keys.usage(queue), 'version', 'totals'))
-local outcomes, failures = call('HGETALL', keys.stats(queue)), call('HGETALL', keys.usage_failures(queue))
-return { clock.now_ms, version, totals, outcomes, failures }
+return { clock.now_ms, version, totals, call('GET', keys.usage_log(queue)) }

@@ -17,7 +17,7 @@ local function count_for_tenant(queue, subqueue)
 end
 
 -- Note when a queue's counts began, unless that is known.
-function stats.set_time(queue)
+local function set_time(queue)
   if call('HSETNX', keys.stats(queue), constants.COUNTED_AT_FIELD, clock.now_ms) == 1 then
     call('PEXPIRE', keys.stats(queue), stats.TTL_MS)
   end
@@ -29,7 +29,7 @@ function stats.record(queue, stats_entry, subqueue)
   if field then
     local key = keys.stats(queue)
     if call('HINCRBY', key, field, '1') == 1 then
-      stats.set_time(queue)
+      set_time(queue)
     end
     call('HINCRBY', key, 'runtime::' .. task, runtime_us)
     if field:find('^failed:') then

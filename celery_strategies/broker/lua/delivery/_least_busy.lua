@@ -57,11 +57,17 @@ end
 -- position whether the demand was lower.
 function least_busy.count(fetch, turns)
   local counts, lowest, previous = {}, math.huge, fetch.previous
+  local uncounted = {} -- The running jobs of an empty queue are counted only if a comparison needs them.
   fetch.is_discounted = {}
   for turn = #turns, 1, -1 do
     local position, queue = turns[turn], fetch.names[turns[turn]]
-    if not selection.is_known_empty(fetch, position) then
+    if selection.is_known_empty(fetch, position) then
+      uncounted[#uncounted + 1] = queue
+    else
       local count = #turns > 1 and running.count_queue(queue) or 0
+      while count > 0 and count <= lowest and #uncounted > 0 do
+        lowest = math.min(lowest, running.count_queue(table.remove(uncounted)))
+      end
       local had_slot = previous and previous.is_borrowed and previous.queue == queue
       counts[position] = count
       if (count > lowest or had_slot) and not (fetch.standby and fetch.standby.queues[queue]) then

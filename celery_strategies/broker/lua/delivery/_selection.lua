@@ -1,7 +1,7 @@
 -- Take a job from one of a slot's queues. A queue is identified by its *position* in the rank order, from 1.
 --
 -- `fetch` is a table that describes one call of fetch.lua:
---   worker_id, slot, across_queues, preferred_queue   as in the script's arguments
+--   worker_id, slot, across_queues, preferred_queue, woken_for   as in the script's arguments
 --   previous                     the reservation that the call has acked, or nil
 --   standby                      on which queues the worker is a standby, or nil; see _registration.lua
 --   last_position, stored_turns  the fields `round_robin` and `turns` of the worker's hash; see _strategies.lua
@@ -11,7 +11,7 @@ local reservations = require('reservations')
 
 local selection = {}
 
--- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
+-- Queues are checked for jobs in groups of this size, because most of them are usually empty.
 local GROUP_SIZE = 16
 
 -- Add the queues to `fetch`. Their names and priorities alternate in ARGV, from the index `first`.
@@ -24,7 +24,7 @@ function selection.read_queues(fetch, first)
   end
   fetch.names, fetch.priorities, fetch.first_key = names, priorities, first_key
   fetch.options = #names > 0 and call('HMGET', keys.queues, unpack(names)) or {}
-  fetch.is_group_empty = #names > GROUP_SIZE and {}
+  fetch.is_empty, fetch.keys_left = {}, {}
 end
 
 -- Return whether to skip a queue because a worker of higher consumer priority consumes it. Once in each poll interval,
@@ -38,20 +38,37 @@ local function is_standing_by(fetch, queue)
   return not fetch.is_standby_poll
 end
 
--- Return whether the queue at a position is in a group that has no queued jobs at all.
-function selection.is_known_empty(fetch, position)
-  local is_group_empty, first = fetch.is_group_empty, position - (position - 1) % GROUP_SIZE
-  if is_group_empty and is_group_empty[first] == nil then
-    local last = math.min(first + GROUP_SIZE - 1, #fetch.names)
-    local lists = { unpack(KEYS, fetch.first_key[first], fetch.first_key[last + 1] - 1) }
-    for member = first, last do
-      for priority in (fetch.options[member] and fetch.priorities[member] or ''):gmatch('%d') do
-        lists[#lists + 1] = keys.subqueues(fetch.names[member], priority)
-      end
+-- Return whether the queue at a position probably has a job, so that a check would be wasted.
+local function is_promising(fetch, position)
+  local queue = fetch.names[position]
+  return #fetch.names == 1 or queue == fetch.woken_for or fetch.previous and queue == fetch.previous.queue
+end
+
+-- Return how many of Kombu's lists, and indexes of subqueues, exist in the unpromising queues between two positions.
+local function count_keys(fetch, first, last)
+  local names = {}
+  for position = first, last do
+    local digits = not is_promising(fetch, position) and fetch.priorities[position] or ''
+    for i = 1, #digits do
+      names[#names + 1] = KEYS[fetch.first_key[position] + i - 1]
+      names[#names + 1] = fetch.options[position] and keys.subqueues(fetch.names[position], digits:sub(i, i)) or nil
     end
-    is_group_empty[first] = redis.call('EXISTS', unpack(lists)) == 0
   end
-  return is_group_empty and is_group_empty[first]
+  return redis.call('EXISTS', unpack(names))
+end
+
+-- Return whether the queue at a position is known to have no queued job. This asks for the keys that hold the jobs, and
+-- not for a counter, which could be wrong. One command counts those of the queue's group. Single queues are then
+-- checked only until all of those keys are accounted for.
+function selection.is_known_empty(fetch, position)
+  if fetch.is_empty[position] == nil and not is_promising(fetch, position) then
+    local first = position - (position - 1) % GROUP_SIZE
+    local left = fetch.keys_left[first] or count_keys(fetch, first, math.min(first + GROUP_SIZE - 1, #fetch.names))
+    local own = left > 0 and count_keys(fetch, position, position) or 0
+    fetch.keys_left[first] = left - own
+    fetch.is_empty[position] = own == 0
+  end
+  return fetch.is_empty[position]
 end
 
 -- Pop the next job of the queue at a position, highest priority first. Only the priorities with the indexes `first` to

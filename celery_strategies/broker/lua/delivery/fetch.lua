@@ -118,6 +118,7 @@ local fetch = {
   previous = previous,
   across_queues = across_queues == '1',
   preferred_queue = preferred_queue,
+  woken_for = woken_for,
   standby = commands.decode(standby, worker_key),
   last_position = last_position,
   stored_turns = stored_turns,

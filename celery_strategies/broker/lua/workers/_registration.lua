@@ -20,9 +20,14 @@ local STANDBY_POLL_FACTOR = 3
 -- Registering again restores what was deleted from outside. A worker with many queues does that less often.
 local HEARTBEATS_PER_REGISTRATION, TTL_PER_QUEUE_MS, MAX_TTL_MS = 20, 200, 300000
 
+-- Return whether a queue has a consumer with a priority below the given one.
+local function has_standby(queue, consumer_priority)
+  return call('ZCOUNT', keys.consumers(queue), '-inf', '(' .. consumer_priority) > 0
+end
+
 -- Make all workers register again if a consumer of a queue has a lower priority, and so may start or stop standing by.
 local function notify_standby(queue, consumer_priority)
-  if consumer_priority and call('ZCOUNT', keys.consumers(queue), '-inf', '(' .. consumer_priority) > 0 then
+  if consumer_priority and has_standby(queue, consumer_priority) then
     commands.increment_revision()
   end
 end
@@ -61,6 +66,9 @@ function registration.set_queues(worker_id, queue_names, consumer_priority, slot
       call('HDEL', keys.state(queue), 'rolled_back')
       call('ZREM', keys.deleted_queues, queue)
       queues.request_timer_review(queue)
+    end
+    if is_new and workers.find_preferred_consumer(queue, consumer_priority) then
+      commands.increment_revision() -- That worker's lease is shorter from now on.
     end
     if is_new or is_resized then
       limits.recount_slots(queue)
@@ -139,6 +147,16 @@ local function count_consumers(queue_names)
   return most
 end
 
+-- Return a worker's lease in seconds. A long one survives a hiccup of the network. But the running job of a single
+-- active consumer holds up its whole queue, and a standby is there to take over soon.
+local function choose_lease(info, single_active)
+  local is_awaited = #single_active > 0
+  for _, queue in ipairs(info.queues) do
+    is_awaited = is_awaited or has_standby(queue, info.consumer_priority)
+  end
+  return is_awaited and tonumber(info.takeover_after) or info.stale_after
+end
+
 -- Register a worker for its queues. `request` has the digest, encoded_info and options of heartbeat.lua, and whether
 -- the worker missed_heartbeat or the clock_stepped. Returns the stored registration, and the queues for
 -- unblock_tenants.lua.
@@ -166,7 +184,7 @@ function registration.register(worker_id, request)
     -- The reply may be lost, so the worker must ask again until the queues are unblocked.
     expires_at = #queues_to_unblock == 0 and clock.now_ms + math.min(MAX_TTL_MS, ttl_ms) or 0,
     preferred = preferred,
-    stale_after_ms = math.floor(info.stale_after * 1000),
+    stale_after_ms = math.floor(choose_lease(info, single_active) * 1000),
     interval_ms = interval_ms,
     standby = standby,
     single_active = single_active,

@@ -105,7 +105,7 @@ local function find_stale_workers(interval_ms)
     -- After a step of the clock, a worker with a long interval needs longer than the grace period for its heartbeat.
     local its_interval_ms = tonumber(call('HGET', keys.worker(id), 'interval_ms')) or 0
     local info = workers.get_info(id)
-    local lease_ms = math.min(1000 * (info.stale_after or 0), registration.stale_after_ms)
+    local lease_ms = math.min(tonumber(call('HGET', keys.worker(id), 'lease_ms')) or 0, registration.stale_after_ms)
     local has_had_time = now >= (tonumber(joined_at) or 0) + lease_ms
     if has_had_time and now >= grace_until + its_interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS then
       stale[id] = info.name or id
