@@ -1,11 +1,14 @@
 """Measure what a job costs Redis, the workers and the producer, beside other libraries or another commit.
 
 near-empty       3 idle workers of 4 slots get 100 jobs a second, at random times
-near-empty-50    the same with 50 workers of 2 slots, one system after the other
+near-empty-1     the same with one queue
+near-empty-15    the same with 15 queues
+large-fleet      the same with 50 workers of 2 slots, one system after the other
 saturated        a worker of 4 slots empties a backlog, and is the bottleneck
-five-queues      the same from five queues
-production       one queue, with stored results, task events, late acks and INFO logging
+saturated-1      the same from one queue
+production       like saturated, with stored results, task events, late acks and INFO logging
 
+Celery's workers have five queues unless noted, and the other libraries have one.
 Each system has its own Redis, workers and producer. After a warm-up they take turns, and figures and ratios are
 medians over the rounds. The run fails unless every job runs exactly once.
 Everything takes about ten minutes.
@@ -44,29 +47,33 @@ OURS, PEERS = (
     ("plain", "fair", "recommended", "stock-producer"),
     ("huey", "dramatiq", "bullmq", "potatoq"),
 )
+MAIN_SYSTEMS = ("celery", "plain", "recommended")
 SCENARIOS = {
-    "near-empty": Scenario(3, 4, tuple(SYSTEMS), jobs=200, rate=100),
-    "near-empty-50": Scenario(50, 2, ("celery", *OURS), jobs=200, rate=100),
-    "saturated": Scenario(1, 4, ("celery", "plain", "recommended", *PEERS), jobs=300, rounds=15),
-    "five-queues": Scenario(1, 4, ("celery", "fair", "recommended"), jobs=300, rounds=15, queues=5),
-    "production": Scenario(
-        1, 4, ("celery", "plain", "recommended"), jobs=200, rounds=15, production=True
-    ),
+    "near-empty": Scenario(3, 4, tuple(SYSTEMS), jobs=200, rate=100, queues=5),
+    "near-empty-1": Scenario(3, 4, MAIN_SYSTEMS, jobs=200, rate=100),
+    "near-empty-15": Scenario(3, 4, MAIN_SYSTEMS, jobs=200, rate=100, queues=15),
+    "large-fleet": Scenario(50, 2, ("celery", *OURS), jobs=200, rate=100, queues=5),
+    "saturated": Scenario(1, 4, (*MAIN_SYSTEMS, "fair", *PEERS), jobs=300, rounds=15, queues=5),
+    "saturated-1": Scenario(1, 4, MAIN_SYSTEMS, jobs=300, rounds=15),
+    "production": Scenario(1, 4, MAIN_SYSTEMS, jobs=200, rounds=15, production=True, queues=5),
 }
 NAMES = tuple(SCENARIOS)
 #: How long a fleet is watched without jobs. The benchmark ``idle`` watches for longer.
 IDLE_SECONDS = 20
 #: The figures that docs/performance.md shows.
 PAGE_FIGURES = {
-    "near-empty": ("redis_us", "worker_us", "p50_ms", "idle_commands"),
-    "saturated": ("redis_us", "jobs_per_second", "worker_mb"),
-    "production": ("redis_us", "jobs_per_second"),
+    "near-empty": ("redis_us", "commands", "wire_bytes", "connections", "worker_us", "p50_ms"),
+    "saturated": ("redis_us", "wire_bytes", "jobs_per_second", "worker_mb"),
+    "production": ("redis_us", "wire_bytes", "connections", "jobs_per_second"),
 }
 #: The label and the number of decimals of each figure.
 FIGURES = {
     "redis_us": ("Redis CPU, µs a job", 0),
     "publish_us": ("of which while publishing, µs", 0),
     "script_us": ("time in scripts, µs a job", 0),
+    "commands": ("commands a job", 0),
+    "wire_bytes": ("bytes on the wire a job", 0),
+    "connections": ("connections", 0),
     "script_calls": ("script calls a job", 2),
     "fetches": ("of which fetches", 2),
     "idle_commands": ("commands a second of an idle worker", 1),

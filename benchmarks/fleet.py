@@ -175,11 +175,19 @@ class Fleet:
             after = self.read_counters()
         figures |= {name: (after[name] - before[name]) / count for name in before}
         figures["fetches"] = (self._count_fetches() - fetches) / count
+        figures["connections"] = len(self._server.client.client_list()) - 1
         if not self.scenario.is_large:
             # The proportional set size, in which a shared page counts in part.
             size = sum(psutil.Process(pid).memory_full_info().pss for pid in self._pids)
             figures["worker_mb"] = size / 2**20 / self.scenario.workers
         return figures
+
+    @contextmanager
+    def run_long_jobs(self) -> Iterator[None]:
+        """Keep every slot busy during the block."""
+        with self._hold_slots():
+            self._publish([0] * self.scenario.workers * self.scenario.slots)
+            yield
 
     def read_starts(self) -> list[Start]:
         """Return the starts of all jobs so far in their order, after checking that each job has run exactly once."""
@@ -192,11 +200,13 @@ class Fleet:
     def read_counters(self) -> Figures:
         """Return totals that only grow. The difference between two readings is the cost of the time between them."""
         stats: Any = self._server.client.info("commandstats")
+        traffic: Any = self._server.client.info("stats")
         scripts = [stats[key] for name in SCRIPT_COMMANDS if (key := f"cmdstat_{name}") in stats]
         return {
             "seconds": time.monotonic(),
             "redis_us": get_cpu_time(self._server.process.pid) * 1e6,
             "commands": sum(each["calls"] for each in stats.values()),
+            "wire_bytes": traffic["total_net_input_bytes"] + traffic["total_net_output_bytes"],
             "script_calls": sum(each["calls"] for each in scripts),
             "script_us": sum(each["usec"] for each in scripts),
             "worker_us": get_cpu_time(*self._pids) * 1e6,

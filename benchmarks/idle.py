@@ -1,7 +1,8 @@
-"""Count what a worker without jobs costs, beside a stock worker.
+"""Count what a worker costs while no job starts or ends, beside a stock worker.
 
 one-queue      a worker of 4 slots
 five-queues    a worker of 16 slots, with five queues
+long-jobs      the same, while each slot runs a job that does not end
 
 Every slot has run a job. Commands include those inside scripts. Wakeups are the voluntary context switches of all
 threads of the worker's processes. These are counts, so the machine need not be quiet.
@@ -22,6 +23,7 @@ COMPARED = ("celery", "recommended")
 SCENARIOS = {
     "one-queue": Scenario(1, 4, COMPARED, jobs=0),
     "five-queues": Scenario(1, 16, COMPARED, jobs=0, queues=5),
+    "long-jobs": Scenario(1, 16, COMPARED, jobs=0, queues=5),
 }
 NAMES = tuple(SCENARIOS)
 
@@ -41,15 +43,23 @@ def run(args: argparse.Namespace) -> None:
             for system in COMPARED:
                 queues = "one queue" if scenario.queues == 1 else f"{scenario.queues} queues"
                 label = f"{SYSTEMS[system]}, {scenario.slots} slots, {queues}"
-                fleets[label] = Fleet(stack, system, scenario, ROOT)
-        for fleet in fleets.values():
-            fleet.warm_up()
+                fleet = Fleet(stack, system, scenario, ROOT)
+                fleet.warm_up()
+                if name == "long-jobs":
+                    label += ", long jobs"
+                    stack.enter_context(fleet.run_long_jobs())
+                fleets[label] = fleet
         rates = measure_idle_rates(fleets, args.seconds)
     rows = [
-        (label, f"{each['commands']:.1f}", f"{each['wakeups']:.1f}")
+        (
+            label,
+            f"{each['commands']:.1f}",
+            f"{each['wire_bytes'] / 1000:.1f}",
+            f"{each['wakeups']:.1f}",
+        )
         for label, each in rates.items()
     ]
-    table = format_table(("", "commands a second", "wakeups a second"), rows)
+    table = format_table(("", "commands a second", "kB a second", "wakeups a second"), rows)
     print(table)
     if args.write:
         write_sections({"idle": table})

@@ -14,7 +14,7 @@ from celery_strategies.ipc.shared import SharedState
 from celery_strategies.system import get_process_state
 from celery_strategies_plugins.health import ask
 
-#: Seconds without a slot that works or answers, after which a worker needs a restart. An outage of Redis does not count.
+#: Seconds without a slot that works or answers, after which a worker needs a restart. Outages of Redis do not count.
 UNRESPONSIVE_SECONDS = 30
 #: Seconds for which Redis may fail all fetches of a worker that is still ready.
 OUTAGE_SECONDS = 10

@@ -111,6 +111,7 @@ def send_report(
         "others": report.others,
         "tasks": report.tasks,
     }
+    fields = {name: value for name, value in fields.items() if value not in ({}, Usage())}
     encoded = json.dumps(fields, separators=(",", ":"), default=lambda figures: figures.dump())
     return bool(store.run_script("add_report", queue, worker_id, number, encoded))
 
@@ -177,9 +178,11 @@ def _parse_line(queue: str, line: bytes | None) -> list[UsageByTenant]:
     report = UsageByTenant(
         start=end_ms / 1000 - fields["seconds"],
         end=end_ms / 1000,
-        tenants={name or None: Usage.load(usage) for name, usage in fields["tenants"].items()},
-        others=Usage.load(fields["others"]),
-        tasks={name: Stats.load(stats) for name, stats in fields["tasks"].items()},
+        tenants={
+            name or None: Usage.load(usage) for name, usage in fields.get("tenants", {}).items()
+        },
+        others=Usage.load(fields.get("others", {})),
+        tasks={name: Stats.load(stats) for name, stats in fields.get("tasks", {}).items()},
     )
     counted = _decode(queue, _parse_counts, [[word.encode() for word in flat] for flat in hashes])
     return [counted, report] if counted.end else [report]

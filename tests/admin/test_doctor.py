@@ -209,10 +209,19 @@ def test_a_fleet_that_leaves_no_connections_for_a_deploy_is_reported(
     doctor, app, start_redis, make_worker, max_clients, is_reported
 ):
     app.conf.broker_url = start_redis("--maxclients", str(max_clients)).url
-    make_worker(slots=20).drain()
+    make_worker(slots=10).drain()
     message = doctor(0).get("connections", "")
     assert ("maxclients is 50. The workers need about 29" in message) == is_reported
     assert bool(message) == is_reported
+
+
+def test_results_on_the_brokers_server_count_toward_its_connections(
+    doctor, app, start_redis, make_worker
+):
+    app.conf.broker_url = start_redis("--maxclients", "40").url
+    app.conf.result_backend = app.conf.broker_url.removesuffix("/0") + "/1"
+    make_worker(slots=5).drain()
+    assert "The workers need about 24" in doctor(0)["connections"]
 
 
 def test_a_server_without_a_free_connection_is_reported(app, start_redis, command):

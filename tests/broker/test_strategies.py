@@ -192,3 +192,30 @@ def test_across_queues_the_turns_outlast_a_change_of_the_workers_queues(fleet: F
         slot.queues = queues[:count]
         fetched += [slot.fetch() for _ in range(count)]
     assert fetched == ["a1", "b1", "a2", "c1", "b2", "a3"]
+
+
+@pytest.mark.parametrize("strategy", ["priority", "round_robin", "max_len", "least_busy"])
+def test_empty_queues_add_no_commands_to_a_fetch(fleet: Fleet, strategy):
+    def count_commands(queue_count):
+        queues = [f"q{number}" for number in range(queue_count)]
+        for queue in queues:
+            fleet.store.set_queue_options(queue, FAIR)
+        slot = fleet.slot(" ".join(queues), strategy)
+        fleet.publish("a*5", queues[-1])
+        slot.fetch()
+        before = fleet.client.info("stats")["total_commands_processed"]
+        assert len(list(iter(slot.fetch, None))) == 4
+        return fleet.client.info("stats")["total_commands_processed"] - before
+
+    assert count_commands(2) + 5 >= count_commands(15)
+
+
+@pytest.mark.parametrize("strategy", ["priority", "round_robin", "max_len", "least_busy"])
+@pytest.mark.parametrize("size", [0, -3, 10**6])
+def test_a_wrong_counter_hides_no_job(fleet: Fleet, strategy, size):
+    fleet.store.set_queue_options("jobs", FAIR)
+    fleet.publish("a*2")
+    fleet.classify()
+    fleet.publish("a*1")
+    fleet.client.hset(fleet.store.keys.state("jobs"), "size", size)
+    assert fleet.drain("empty jobs other", strategy) == "a1 a2 a3"

@@ -21,14 +21,18 @@ FaultKind: TypeAlias = Literal[
     "drop_replies:short", "drop_replies:long",
     "redis_restart:short", "redis_restart:long", "redis_failover", "redis_full", "redis_flush",
     "deploy", "old_worker", "term_container", "redis_reshard",
-    "silent:outlasted", "redis_freeze", "redis_full:results", "redis_expiry",
+    "silent:outlasted", "redis_freeze", "redis_full:results", "redis_expiry", "redis_full:nearly",
     "redis_failover:sentinel_planned", "redis_failover:sentinel_crash",
 ]  # fmt: skip
 #: A field of :class:`Configuration` and one of its values.
 Choice: TypeAlias = tuple[str, object]
 
-#: Those of a single server.
-FAULT_KINDS = tuple(kind for kind in get_args(FaultKind) if kind != "redis_reshard")
+#: Those that are drawn for a single server.
+FAULT_KINDS = tuple(
+    kind for kind in get_args(FaultKind) if kind not in ("redis_reshard", "redis_full:nearly")
+)
+#: One in this many seeds ends with a flood on a nearly full Redis.
+NEARLY_FULL_INTERVAL = 3
 FAULTS_PER_SEED = 5
 SENTINEL_FAULTS = ("redis_failover:sentinel_planned", "redis_failover:sentinel_crash")
 #: A seed has at most one fault of each set. ``redis_full:results`` puts the results on the broker, where the other
@@ -218,7 +222,10 @@ def can_combine(faults: Iterable[str]) -> bool:
 
 def draw_configuration(seed: int) -> Configuration:
     """Return the configuration of a seed."""
-    return _draw_block(seed // BLOCK_SIZE)[seed % BLOCK_SIZE]
+    drawn = _draw_block(seed // BLOCK_SIZE)[seed % BLOCK_SIZE]
+    if seed % NEARLY_FULL_INTERVAL == 1:
+        return replace(drawn, faults=(*drawn.faults, "redis_full:nearly"))
+    return drawn
 
 
 def draw_cluster_configuration(seed: int) -> Configuration:

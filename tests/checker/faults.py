@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from tests.checker.cluster import Worker
 from tests.checker.configuration import JOBS, MAX_STEPS, UNKNOWN_TASK_GRACE, FaultKind, WorkerSpec
-from tests.checker.workload import Workload
+from tests.checker.workload import TIMEOUT, Workload
 from tests.support.processes import send_signal
 from tests.support.proxy import Mode
 
@@ -24,6 +24,8 @@ REDIS_FREEZE = 6.5
 BALLAST_JOBS, BALLAST_SIZE = 30, 50_000
 #: Seconds for which a full Redis may keep a worker from starting, or from finishing any job.
 FULL_PATIENCE = 10
+#: With so few bytes left, a queue may give records to about a third of such a flood.
+FREE_BYTES, FLOOD_JOBS = 400_000, 120
 DAY = 24 * 3600
 
 
@@ -48,6 +50,8 @@ class Injector:
         self.workload.require(self.cluster.is_ready, "all workers are ready")
         if kind == "redis_full:results":
             self.fill_with_backlog(kind)
+        elif kind == "redis_full:nearly":
+            self.flood_nearly_full_redis(kind)
         elif kind == "silent:outlasted":
             self.outlast_lease(kind)
         elif kind.startswith("redis"):
@@ -258,6 +262,29 @@ class Injector:
             used = client.info("memory")["used_memory"]
             client.config_set("maxmemory", max(used - 6 * BALLAST_SIZE, base + 12 * BALLAST_SIZE))
             carry_on(2.5)
+            client.config_set("maxmemory", 0)
+
+    def flood_nearly_full_redis(self, kind: FaultKind) -> None:
+        """Publish more jobs than Redis has room to sort or schedule. Workers must still take all of them."""
+        workload = self.workload
+        client: Any = self.cluster.broker.client
+
+        def keep_nearly_full() -> None:
+            info = client.info("memory")
+            used = info["used_memory"] - info["mem_not_counted_for_evict"]
+            client.config_set("maxmemory", used + FREE_BYTES)
+
+        def are_lists_empty() -> bool:
+            keep_nearly_full()
+            return not any(client.scan_iter(f"*{JOBS}*", count=1000, _type="list"))
+
+        with self._record(kind):
+            for number in range(FLOOD_JOBS):
+                keep_nearly_full()
+                delay: dict[str, Any] = {"countdown": 1} if self.config.eta and number % 2 else {}
+                workload.publish(workload.draw_job(queue=JOBS, duration=0.03, **delay))
+            if not workload.wait(are_lists_empty, TIMEOUT):
+                self.cluster.journal.record("stuck", text="a nearly full Redis was not drained")
             client.config_set("maxmemory", 0)
 
     def expire_keys(self) -> None:

@@ -33,7 +33,8 @@ def test_every_allowed_pair_of_features_and_faults_occurs_in_200_seeds(configs):
         if (one[0] != other[0] and is_allowed(dict([one, other])))
         or (one[0] == other[0] == "faults" and can_combine([one[1], other[1]]))
     }
-    assert {pair for config in configs for pair in config.get_pairs()} == allowed
+    assert {pair for config in configs for pair in config.get_pairs()} >= allowed
+    assert all(is_allowed(vars(config)) and can_combine(config.faults) for config in configs)
 
 
 def test_200_seeds_have_1000_faults(configs):

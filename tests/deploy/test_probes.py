@@ -205,3 +205,49 @@ def test_a_worker_whose_processes_crash_does_not_replace_the_old_ones(passes, st
     start(WORKER["args"]).wait_for("exited during startup")
     wait_until(lambda: "no slot" in start(LIVENESS).output(), "the worker has reached Redis")
     assert not passes(STARTUP)
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_worker_whose_start_hangs_is_not_ready(passes, start, tmp_path, pool):
+    with (tmp_path / "proj.py").open("a") as project:
+        project.write(
+            "import os, time, celery.signals\n"
+            f"app.conf.strategies_pool = {pool!r}\n"
+            "@celery.signals.worker_ready.connect\n"
+            "def wait_for_service(**_):\n"
+            "    print('waiting for the service')\n"
+            "    while not os.path.exists('continue'): time.sleep(0.05)\n"
+        )
+    start(WORKER["args"]).wait_for("waiting for the service")
+    wait_until(lambda: "Redis" not in start(LIVENESS).output(), "the worker has reached Redis")
+    assert not passes(STARTUP)
+    (tmp_path / "continue").touch()
+    wait_until(lambda: passes(STARTUP), "the worker has started", interval=0.2)
+
+
+def test_a_worker_that_cannot_replace_its_child_fails_and_busy_or_idle_ones_pass(
+    passes, start, start_worker, send, log, tmp_path
+):
+    with (tmp_path / "proj.py").open("a") as project:
+        project.write(
+            "import os, time, celery.signals\n"
+            "@celery.signals.task_failure.connect\n"
+            "def report(**_):\n"
+            "    while not os.path.exists('continue'): time.sleep(0.05)\n"
+            "@app.task\n"
+            "def crash(): os._exit(1)\n"
+        )
+    start_worker("idle", "--health-socket", "idle")
+    for pool in ("prefork", "solo"):
+        start_worker(pool, "--health-socket", pool, pool=pool)
+        send("running waiting", pool, "work", 600)
+    log.wait(2)
+    start([*WORKER["args"], "-c", "1"])
+    wait_until(lambda: passes(STARTUP), "the worker has started", 60, 0.2)
+    start("celery -A proj call proj.crash").output()
+    wait_until(lambda: not passes(LIVENESS), "the probe fails", 60, 1)
+    assert [health.ask(str(tmp_path / name)) for name in ("idle", "prefork", "solo")] == [
+        "ready"
+    ] * 3
+    (tmp_path / "continue").touch()
+    wait_until(lambda: passes(STARTUP), "the worker is back", interval=0.2)

@@ -340,7 +340,7 @@ def test_reports_count_once_while_another_worker_keeps_compacting(worker, send, 
     send("a", tenant="acme")
     worker.step()
     for number, _ in enumerate(usage_reporter.run(store), 1):
-        clock.advance(31)
+        clock.advance(121)
         report_usage(store, "rival", number, "jobs", UsageByTenant(tenants={"zed": Usage(0, 1)}))
     starts = {name: usage.starts for name, usage in read().usage.tenants.items()}
     assert starts == {"acme": 1, "zed": number}

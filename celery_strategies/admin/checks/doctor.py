@@ -25,6 +25,7 @@ from celery_strategies.broker.constants import SMALL_BACKLOG
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.operations import diagnostics, queries
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
+from celery_strategies.broker.operations.workers import Worker
 from celery_strategies.broker.probe import UnsupportedServer, probe_server
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.broker.refusals import describe_refusal
@@ -43,9 +44,9 @@ from celery_strategies.settings.models import DEFAULT_PARTITION
 
 #: How many messages of a list are read to find its largest tenant.
 SAMPLE_SIZE = 100
-#: About how many connections a worker has besides those of its slots, which need one in each process.
+#: About how many connections a worker has besides those of its slots.
 WORKER_CONNECTIONS = 9
-MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers with more slots each"
+MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers or slots"
 #: From this share of ``maxmemory`` on, the largest backlog is named. A server that refuses jobs hovers around 1.
 FULL_SHARE = 0.95
 #: Seconds for which the replies of stock workers are remembered.
@@ -173,22 +174,50 @@ def _check_keys(store: PartitionStore) -> Iterator[Finding]:
         yield Finding("keys", problem, "celery strategies repair")
 
 
-@register("workers")
-def _check_connections(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
-    """Warn if the server has too few connections left for a deploy that starts new workers before the old ones stop."""
-    info = store.get_server_info()
-    needed = sum(
-        WORKER_CONNECTIONS + (each.slots if each.pool == "prefork" else 1)
-        for each in snapshot.workers
-        if each.is_alive
-    )
-    clients, max_clients = int(info.get("connected_clients", 0)), int(info.get("maxclients", 0))
-    if max_clients and max(clients, needed) + needed > max_clients:
-        message = (
-            f"Redis has {clients:,} connections, and maxclients is {max_clients:,}. The workers need about "
-            f"{needed:,}, and as many again while a deploy replaces them"
+@register("fleet")
+def _check_connections(
+    app: Celery, _: Settings, store: PartitionStore, snapshot: Snapshot
+) -> Iterator[Finding]:
+    """Warn if a server has too few connections left for a deploy that starts new workers before the old ones stop."""
+    parts = {name: partition.snapshot for name, partition in snapshot.partitions.items()}
+    for name, part in parts.items() or [(None, snapshot)]:
+        if part is None:
+            continue
+        info = store.partitions.get(name).get_server_info()
+        needed = sum(
+            _estimate_connections(app, worker) for worker in part.workers if worker.is_alive
         )
-        yield Finding.warning("connections", message, MAX_CLIENTS_HINT)
+        clients = int(info.get("connected_clients", 0))
+        max_clients = int(info.get("maxclients", 0))
+        if max_clients and max(clients, needed) + needed > max_clients:
+            server = f"partition {name}: Redis" if name else "Redis"
+            message = (
+                f"{server} has {clients:,} connections, and maxclients is {max_clients:,}. The workers need about "
+                f"{needed:,} if their jobs publish or retry, and as many again while a deploy replaces them"
+            )
+            yield Finding.warning("connections", message, MAX_CLIENTS_HINT)
+
+
+def _estimate_connections(app: Celery, worker: Worker) -> int:
+    """Return how many connections a busy worker needs whose jobs publish others. See ``docs/operate/redis.md``."""
+    for_results = worker.slots if _stores_results_on_broker(app) else 0
+    if worker.pool in ("prefork", "solo"):
+        return WORKER_CONNECTIONS + 2 * worker.slots + for_results
+    for_publishing = min(worker.slots, app.conf.broker_pool_limit or worker.slots)
+    # In these pools, a job also subscribes to the results of those that it publishes.
+    return WORKER_CONNECTIONS + 1 + for_publishing + 2 * for_results
+
+
+def _stores_results_on_broker(app: Celery) -> bool:
+    """Return whether the URLs of the result backend and the broker name the same server, in any database."""
+
+    def get_address(url: object) -> str:
+        return (
+            str(url).partition("://")[2].partition("/")[0].rpartition("@")[2].removesuffix(":6379")
+        )
+
+    backend = app.backend_cls or app.conf.result_backend
+    return "://" in str(backend) and get_address(backend) == get_address(app.conf.broker_url)
 
 
 @register("workers")

@@ -7,6 +7,7 @@ import signal
 from contextlib import closing
 
 import pytest
+from celery import chain
 
 from tests.support.proxy import Proxy
 from tests.support.records import get_records
@@ -149,3 +150,58 @@ def test_busy_slots_make_room_for_a_sidecar_that_redis_refuses(
     wait_until(lambda: table.worker.heartbeat_at > refused_at, "it renews the lease")
     assert len(log.read()) < 3000
     assert "lost its lease" not in worker.log()
+
+
+def send_chains(app, count):
+    """Publish jobs that each store a result and publish another job."""
+    work = app.tasks["work"]
+    for number in range(count):
+        steps = (work.si(f"{step}{number}", 0.1).set(ignore_result=False) for step in "ab")
+        chain(*steps).apply_async()
+
+
+def test_a_child_that_stores_results_and_publishes_has_three_connections(
+    app, broker, start_worker, log
+):
+    send_chains(app, 20)
+    others = count_connections(broker)
+    start_worker(slots=3, wait=False)
+    log.wait(40, 60)
+    wait_until(lambda: count_connections(broker) - others == BASE_CONNECTIONS + 3 * 3)
+
+
+@pytest.mark.parametrize(("pool", "spare"), [("prefork", 0), ("threads", 3), ("gevent", 3)])
+def test_jobs_store_results_and_publish_at_the_limit_of_connections(
+    app, broker, start_worker, log, pool, spare
+):
+    start_worker(pool=pool, slots=6)
+    send_chains(app, 1)
+    log.wait(2)
+    broker.client.config_set("maxclients", len(broker.client.client_list()) + spare)
+    send_chains(app, 12)
+    expected = [f"{step}{number}" for step in "ab" for number in (0, *range(12))]
+    assert sorted(log.wait(26, 60)) == sorted(expected)
+    assert broker.client.info("stats")["rejected_connections"]
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
+def test_jobs_go_on_after_a_nat_has_forgotten_the_idle_connections(
+    app, broker, start_worker, log, pool
+):
+    with closing(Proxy(lambda: broker.port)) as proxy:
+        project = "tests.worker.servers.idle_project"
+        start_worker(pool=pool, project=project, broker_url=proxy.url, result_backend=proxy.url)
+        send_chains(app, 1)
+        log.wait(2)
+        wait_until(lambda: len(broker.client.keys("celery-task-meta-*")) == 2)
+
+        def are_idle():
+            clients = broker.client.client_list()
+            return all(
+                int(client["idle"]) > 1 for client in clients if client["cmd"] in ("exec", "lpush")
+            )
+
+        wait_until(are_idle)
+        proxy.blackhole()
+        send_chains(app, 1)
+        assert log.wait(4, 40) == ["a0", "b0"] * 2

@@ -1,0 +1,78 @@
+"""Measure the Redis memory that a waiting job takes in each state, beside stock Celery.
+
+small     a job with short arguments
+medium    a job with 3 kB of arguments
+large     a job with 100 kB of arguments
+
+A stock worker has no sorted jobs, and keeps a scheduled one in Kombu's hash `unacked`. These are sizes, so the machine
+need not be quiet.
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+from typing import Any
+
+from celery import Celery
+
+from benchmarks.tables import format_table, write_sections
+from benchmarks.workers import run_redis, run_worker
+from celery_strategies import Client, setup
+from tests.support.waiting import wait_until
+
+#: The title, the bytes of the arguments, and the number of jobs.
+SIZES = {
+    "small": ("short arguments", 10, 5000),
+    "medium": ("3 kB of arguments", 3000, 3000),
+    "large": ("100 kB of arguments", 100_000, 300),
+}
+NAMES = tuple(SIZES)
+HEADER = ("Bytes a job", "stock, waiting", "stock, scheduled", "unsorted", "sorted", "scheduled")
+
+
+def measure(size: int, count: int, *, stock: bool) -> list[float]:
+    """Return the bytes of a job in Kombu's list, of a sorted one unless *stock*, and of a scheduled one."""
+    with run_redis() as server, Celery(broker=server.url, set_as_current=False) as app:
+        client: Any = server.client
+        if not stock:
+            setup(app, tenant=lambda _: "acme")
+
+        def get_bytes() -> int:
+            time.sleep(3)  # Redis shrinks the buffers of idle clients.
+            info = client.info("memory")
+            return info["used_memory"] - info["mem_clients_normal"]
+
+        def add_jobs(number: int, queue: str, countdown: int | None = None) -> float:
+            before = get_bytes()
+            for _ in range(number):
+                app.send_task("parent_job", ["x" * size], queue=queue, countdown=countdown)
+            wait_until(lambda: not client.exists("jobs"), "the worker has taken the jobs", 120)
+            return (get_bytes() - before) / number
+
+        pool = "prefork" if stock else "strategies"
+        with run_worker(server, 1, pool=pool, strategies_fair_share=True):
+            add_jobs(10, "jobs", 3600)  # Redis takes memory for each script that runs.
+            listed = add_jobs(count, "held")
+            scheduled = add_jobs(count, "jobs", 3600)
+            if stock:
+                return [listed, scheduled]
+            Client(app).pause(queue="jobs")
+            return [listed, add_jobs(count, "jobs"), scheduled]
+
+
+def add_arguments(_parser: argparse.ArgumentParser) -> None:
+    """This benchmark has no options of its own."""
+
+
+def run(args: argparse.Namespace) -> None:
+    """Measure each size, and print the results."""
+    rows = []
+    for name in args.names or NAMES:
+        title, size, count = SIZES[name]
+        figures = measure(size, count, stock=True) + measure(size, count, stock=False)
+        rows.append((title, *(f"{round(figure, -1):,.0f}" for figure in figures)))
+    table = format_table(HEADER, rows)
+    print(table)
+    if args.write:
+        write_sections({"memory": table})

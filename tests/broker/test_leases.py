@@ -1,0 +1,33 @@
+"""The default lease outlasts a hiccup, and is shorter where another worker waits to take over."""
+
+from __future__ import annotations
+
+import pytest
+
+SINGLE_ACTIVE = {"strategies_single_active_consumer": ["jobs"]}
+
+
+@pytest.mark.parametrize(
+    ("settings", "other_priority", "lease"),
+    [
+        ({}, 0, 30),
+        ({"strategies_single_active_consumer": ["other"]}, 0, 30),
+        (SINGLE_ACTIVE, 0, 10),
+        ({}, -1, 10),
+        ({**SINGLE_ACTIVE, "strategies_stale_after": 30}, -1, 30),
+    ],
+)
+def test_the_job_of_a_silent_worker_runs_again_after_its_lease(
+    clock, make_worker, send, settings, other_priority, lease
+):
+    silent = make_worker(**settings)
+    send("a", "jobs", "late", 600)
+    silent.drain()
+    other = make_worker(strategies_consumer_priority=other_priority)
+    clock.advance(0.5)
+    silent.run_sidecar()
+    silent.die()
+    other.run_for(clock, lease - 1, 0.5)
+    assert not other.busy_slots
+    other.run_for(clock, 2, 0.5)
+    assert other.busy_slots
