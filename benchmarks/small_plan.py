@@ -8,6 +8,7 @@ write. These are counts, so the machine need not be quiet. It takes about three 
 from __future__ import annotations
 
 import argparse
+import gc
 import os
 import sys
 import tempfile
@@ -104,6 +105,7 @@ def measure(pool: str, megabytes: int, connections: int, flood_size: int) -> dic
             redis.config_set("maxmemory", 0)
             redis.config_set("maxclients", 1000)
             errors = [error for producer in producers if (error := producer.exception())]
+        gc.collect()  # The results of chords unsubscribe then, for which they need Redis.
     for error in errors:
         print(f"-P {pool}: {error!r}", file=sys.stderr)
     return {
@@ -123,7 +125,7 @@ def measure(pool: str, megabytes: int, connections: int, flood_size: int) -> dic
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of this benchmark."""
     parser.add_argument("--megabytes", type=int, default=25)
-    parser.add_argument("--connections", type=int, default=100)
+    parser.add_argument("--connections", type=int, default=80)
     parser.add_argument("--flood", type=int, default=12_000, help="the number of jobs")
 
 

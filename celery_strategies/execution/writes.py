@@ -141,6 +141,10 @@ def repeat_backend_writes(backend: Any) -> Any:
         return backend
     if not wrap_clients(backend, lambda client: repeat_commands(client, repeat_write)):
         return backend
+    if type(backend).on_task_call is module.RedisBackend.on_task_call:
+        # In the green pools, each slot that publishes would subscribe to the result, and keep that connection for good.
+        # A job that waits for a result subscribes then, as in the other pools.
+        backend.on_task_call = lambda *_: None
     store_result = backend.store_result
     # Unlike counting a chord's member, storing a state is also safe to repeat if its reply was lost.
     backend.store_result = lambda *args, **kwargs: repeat_write(

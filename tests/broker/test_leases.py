@@ -20,7 +20,7 @@ SINGLE_ACTIVE = {"strategies_single_active_consumer": ["jobs"]}
 def test_the_job_of_a_silent_worker_runs_again_after_its_lease(
     clock, make_worker, send, settings, other_priority, lease
 ):
-    silent = make_worker(**settings)
+    silent = make_worker(**{"strategies_stale_after": None, **settings})
     send("a", "jobs", "late", 600)
     silent.drain()
     other = make_worker(strategies_consumer_priority=other_priority)

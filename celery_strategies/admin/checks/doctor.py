@@ -204,8 +204,7 @@ def _estimate_connections(app: Celery, worker: Worker) -> int:
     if worker.pool in ("prefork", "solo"):
         return WORKER_CONNECTIONS + 2 * worker.slots + for_results
     for_publishing = min(worker.slots, app.conf.broker_pool_limit or worker.slots)
-    # In these pools, a job also subscribes to the results of those that it publishes.
-    return WORKER_CONNECTIONS + 1 + for_publishing + 2 * for_results
+    return WORKER_CONNECTIONS + 1 + for_publishing + for_results
 
 
 def _stores_results_on_broker(app: Celery) -> bool:
