@@ -66,7 +66,8 @@ def start(make_worker, clock, monkeypatch):
     fleet, calls, run_script = [], [], BaseStore.run_script
 
     def record(store, name, *arguments, **options):
-        if not name.endswith("_usage"):  # Those follow the real time, and not the jobs.
+        # The statistics follow the real time, and not the jobs.
+        if name not in ("add_report", "read_usage", "write_usage"):
             calls.append(name)
         return run_script(store, name, *arguments, **options)
 
