@@ -83,6 +83,16 @@ def get_process_state(pid: int) -> str | None:
     return None
 
 
+def is_process_active(pid: int) -> bool:
+    """Return whether a process exists, and is not known to have exited or to be suspended."""
+    try:
+        with suppress(PermissionError):
+            os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    return get_process_state(pid) not in ("Z", "T")
+
+
 def start_native_thread(function: Callable[[], object]) -> None:
     """Call *function* in a daemon thread of the operating system, although gevent has patched threads."""
     import_module("gevent.monkey").get_original("_thread", "start_new_thread")(function, ())

@@ -4,7 +4,8 @@ A NAT or a load balancer silently forgets a connection that has been idle, and t
 on one. A timeout is no remedy, because a publish that has timed out may have arrived, and would be sent again. So such
 a connection is replaced before its next use.
 
-They are also the first to go when Redis is at its limit of connections.
+They are also the first to go when Redis is at its limit of connections. On a cluster, the pools of the single
+nodes are watched in every process.
 """
 
 from __future__ import annotations
@@ -33,14 +34,20 @@ def watch_pool(pool: Any) -> Any:
     release = pool.release
 
     def get_fresh_connection(*args: object, **options: object) -> object:
-        oldest_trusted = time.monotonic() - MAX_IDLE_SECONDS
         try:
             connection = get_connection(*args, **options)
-        except RedisConnectionError:
-            close_unused_connections()  # Celery and Kombu try again for some time before they raise.
+            if time.monotonic() < released_at.get(connection, watched_at) + MAX_IDLE_SECONDS:
+                return connection
+            try:
+                connection.disconnect()
+                connection.connect()
+            except BaseException:
+                release(connection)
+                raise
+        except RedisConnectionError as error:
+            vars(error)["is_unsent"] = True
+            close_unused_connections()  # Celery and Kombu may try again for some time before they raise.
             raise
-        if released_at.get(connection, watched_at) < oldest_trusted:
-            connection.disconnect()  # Its first command connects again.
         return connection
 
     def release_and_note(connection: object) -> None:
@@ -51,6 +58,11 @@ def watch_pool(pool: Any) -> Any:
     vars(pool).update(get_connection=get_fresh_connection, release=release_and_note)
     close_sentinels(pool)
     return pool
+
+
+def is_unsent(error: BaseException | None) -> bool:
+    """Return whether a watched pool has raised an error because it could not connect. The command has not run then."""
+    return hasattr(error, "is_unsent")
 
 
 def watch_publisher(connection: Any) -> None:

@@ -90,7 +90,7 @@ class WorkerContext(SlotContext):
             priority_across_queues=settings.priority_across_queues,
             consumer_priority=settings.consumer_priority,
             stale_after=settings.stale_after,
-            takeover_after=settings.takeover_after,
+            short_lease=settings.short_lease,
             lost_job_grace=settings.lost_job_grace,
             heartbeat_interval=settings.heartbeat_interval,
             polling_interval=settings.polling_interval,

@@ -261,12 +261,13 @@ class StrategyConsumerMixin(ConsumerMixin):
         """Claim and report one failed or cancelled job of the worker's queues, and return whether there was one."""
         slot, context = self._slot, self._slot.context
         slot.table.worker.has_unreported_jobs = False
-        claim_ms = int(context.settings.takeover_after * 1000)
+        claim_ms = int(context.settings.short_lease * 1000)
         with slot.stores.acquire() as store:
             job = store.claim_report(context.control_log.options, claim_ms)
         if job is None:
             return False
         slot.table.worker.has_unreported_jobs = True
+        slot.state.is_reporting = True
         try:
             disposal = self._report_job(job)
         except Exception:  # The claim expires, and a slot tries again.
@@ -277,6 +278,8 @@ class StrategyConsumerMixin(ConsumerMixin):
             )
         else:
             slot.call_with_retry(lambda store: store.confirm_report(job, disposal))
+        finally:
+            slot.state.is_reporting = False
         return True
 
     # The hooks of the loop, which a Celery worker overrides

@@ -21,6 +21,7 @@ from celery.worker import state
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.connection import is_read_only
+from celery_strategies.broker.idle_connections import is_unsent
 from celery_strategies.broker.refusals import (
     FULL,
     describe_outage,
@@ -134,12 +135,18 @@ def repeat_publish(app: Celery, send_task: Callable[..., T], /, *args: object, *
     return repeat_write(publish, disconnect, describe)
 
 
+def _describe_unsent(error: BaseException | None) -> str | None:
+    """Return why a command has certainly not run, or None. Counting a chord's member is safe to repeat only then."""
+    return describe_outage(error) if is_unsent(error) else describe_refusal(error)
+
+
 def repeat_backend_writes(backend: Any) -> Any:
     """Make an instance of Celery's Redis backend use :func:`repeat_write`, once. Return any backend."""
     module = sys.modules.get("celery.backends.redis")
     if not module or not isinstance(backend, module.RedisBackend):
         return backend
-    if not wrap_clients(backend, lambda client: repeat_commands(client, repeat_write)):
+    repeat = partial(repeat_write, describe=_describe_unsent)
+    if not wrap_clients(backend, lambda client: repeat_commands(client, repeat)):
         return backend
     if type(backend).on_task_call is module.RedisBackend.on_task_call:
         # In the green pools, each slot that publishes would subscribe to the result, and keep that connection for good.

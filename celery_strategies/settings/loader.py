@@ -101,9 +101,7 @@ def read_settings(
         del values[name]
         errors.append(error)
     shortest_lease = HEARTBEATS_PER_LEASE * values.get("heartbeat_interval", 0)
-    values["takeover_after"] = values.get(
-        "stale_after", max(Settings.takeover_after, shortest_lease)
-    )
+    values["short_lease"] = values.get("stale_after", max(Settings.short_lease, shortest_lease))
     return Settings(**values), errors
 
 

@@ -151,7 +151,7 @@ class Settings:
         partition: The partition of a cluster that the worker serves; None to derive it from the queues.
         max_deliveries: Process crashes without progress after which a job is kept as failed; 0 means unlimited.
         stale_after: Length of a worker's lease, in seconds.
-        takeover_after: Length of the lease while a single active consumer's queue, or a standby, waits for its end.
+        short_lease: Length of the lease while a single active consumer's queue, or a standby, waits for its end.
             This is not a setting. It equals ``stale_after`` if that is set.
         heartbeat_interval: Seconds between two renewals of the lease.
         lost_job_grace: Seconds for which the started jobs of a worker without a lease are not reported as lost.
@@ -188,7 +188,7 @@ class Settings:
     partition: str | None = None
     max_deliveries: int = 5
     stale_after: float = 30.0
-    takeover_after: float = 10.0
+    short_lease: float = 10.0
     heartbeat_interval: float = MIN_HEARTBEAT_INTERVAL
     lost_job_grace: float = 300.0
     unknown_task_grace: float = 15.0

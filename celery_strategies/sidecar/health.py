@@ -51,7 +51,9 @@ def describe_health(state: SharedState) -> str:
     if worker.is_stuck:
         return "frozen: the event loop is blocked. The worker's log names the task"
     now = time.monotonic()
-    if not worker.heartbeat_at or now > worker.heartbeat_at + info.stale_after:
+    if not worker.heartbeat_at or now > worker.heartbeat_at + (
+        info.short_lease or info.stale_after
+    ):
         return "not ready: Redis has accepted no recent heartbeat"
     if not state.table.is_ready():
         return "not ready: no slot has started. If this persists, check the worker's log"

@@ -13,7 +13,7 @@ from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL, WorkerConfig
 from celery_strategies.ipc.table import Phase, SlotTable
 from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL
 from celery_strategies.sidecar.context import SidecarContext
-from celery_strategies.system import get_process_state
+from celery_strategies.system import get_process_state, is_process_active
 
 logger = logging.getLogger(__name__)
 
@@ -114,18 +114,18 @@ class Heartbeat:
         if get_process_state(context.info.pid) == "T":
             return None
         fetch_count = table.count_fetches()
-        has_fetched = fetch_count != self._fetch_count
+        is_fetching = fetch_count != self._fetch_count
         self._fetch_count = fetch_count
         # An idle slot that leaves a wakeup unread is stuck.
         self.can_fetch = table.has_idle_slot() and (
-            has_fetched or not context.slot_wakeup.is_pending()
+            is_fetching or not context.slot_wakeup.is_pending()
         )
         is_ready = table.is_ready()
         expects_work = is_ready and table.worker.target_slots and not table.worker.stopping
         if (
             self._is_first
             or not expects_work
-            or has_fetched
+            or is_fetching
             or self.can_fetch
             or self._is_running_job()
         ):
@@ -158,12 +158,12 @@ class Heartbeat:
         return reply
 
     def _is_running_job(self) -> bool:
-        """Return whether a slot holds a job, and its process is alive."""
+        """Return whether a slot holds or reports a job, and its process is alive."""
         table = self._context.table
         return any(
-            slot.pid == 0 or get_process_state(slot.pid) not in (None, "Z", "T")
+            slot.pid == 0 or is_process_active(slot.pid)
             for slot, phase in zip(table.slots, table.phases, strict=True)
-            if phase in (Phase.FETCHED, Phase.RUNNING)
+            if (phase in (Phase.FETCHED, Phase.RUNNING) or slot.is_reporting)
             # The main process clears the pid of a child that has exited.
             and (slot.pid or self._context.info.pool != "prefork")
         )

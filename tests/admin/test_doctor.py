@@ -220,7 +220,7 @@ def test_results_on_the_brokers_server_count_toward_its_connections(
 ):
     app.conf.broker_url = start_redis("--maxclients", "40").url
     app.conf.result_backend = app.conf.broker_url.removesuffix("/0") + "/1"
-    make_worker(slots=5).drain()
+    make_worker(slots=5, task_ignore_result=False).drain()
     assert "The workers need about 24" in doctor(0)["connections"]
 
 

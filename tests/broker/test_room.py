@@ -127,6 +127,23 @@ def test_reminders_that_fit_hold_up_no_job_on_a_redis_that_results_have_filled(
     assert fleet.drain().split() == [f"a{number}" for number in range(1, 501)]
 
 
+@pytest.mark.parametrize("options", [None, FAIR], ids=["plain", "tenants"])
+def test_a_backlog_with_some_reminders_drains_although_results_take_its_memory(
+    fleet: Fleet, clock, options
+):
+    if options:
+        fleet.store.set_queue_options("jobs", options)
+    for _ in range(300):
+        fleet.client.lpush("jobs", build_job(eta=get_eta(clock)), *(build_job() for _ in range(5)))
+    slot = fleet.slot()
+    store_results(fleet, lambda: get_share(fleet) > 0.93)
+    while slot.fetch():
+        if b'"eta"' in slot.held.message:
+            slot.schedule(3_600_000)
+            store_results(fleet, lambda: get_share(fleet) > 0.93)
+    assert fleet.client.zcard(KEYS.scheduled("jobs")) == fleet.count_records() == 300
+
+
 def test_a_server_that_evicts_sorts_until_the_jobs_themselves_nearly_fill_it(fleet: Fleet):
     fleet.client.config_set("maxmemory-policy", "volatile-lru")
     fleet.store.set_queue_options("jobs", FAIR)
@@ -165,6 +182,7 @@ def test_the_log_and_doctor_name_the_tenant_until_there_is_room_again(app, fleet
 def test_a_plain_queue_loses_its_cap_and_its_options_when_there_is_room_again(fleet: Fleet, clock):
     flood(fleet, 0.93, eta=get_eta(clock))
     schedule_all(fleet)
+    assert "slots stay idle" in fleet.heartbeat("worker").problems[0]
     assert fleet.client.hexists(KEYS.queues, "jobs")
     fleet.client.config_set("maxmemory", 0)
     fleet.store.maintain_queues([QueueSpec("jobs")])

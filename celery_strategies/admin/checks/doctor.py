@@ -200,7 +200,11 @@ def _check_connections(
 
 def _estimate_connections(app: Celery, worker: Worker) -> int:
     """Return how many connections a busy worker needs whose jobs publish others. See ``docs/operate/redis.md``."""
-    for_results = worker.slots if _stores_results_on_broker(app) else 0
+    own_tasks = (task for name, task in app.tasks.items() if not name.startswith("celery."))
+    has_results = not app.conf.task_ignore_result or any(
+        not task.ignore_result for task in own_tasks
+    )
+    for_results = worker.slots if has_results and _stores_results_on_broker(app) else 0
     if worker.pool in ("prefork", "solo"):
         return WORKER_CONNECTIONS + 2 * worker.slots + for_results
     for_publishing = min(worker.slots, app.conf.broker_pool_limit or worker.slots)

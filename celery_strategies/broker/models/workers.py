@@ -49,7 +49,7 @@ class WorkerInfo:
     keep_succeeded: int = 0
     private_tasks: tuple[str, ...] = ()
     #: The lease, in seconds, while the worker has a queue with a single active consumer, or a standby.
-    takeover_after: float | None = None
+    short_lease: float | None = None
 
     @property
     def dormant_interval(self) -> float:

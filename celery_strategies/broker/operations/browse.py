@@ -105,6 +105,11 @@ class ListCursor:
         unknown = (index for index, raw in enumerate(batch) if hash(raw) not in self._hashes)
         return next(unknown, len(batch))
 
+    def count_returned(self, unread: Sequence[bytes]) -> int:
+        """Return how many of some messages are extra: those that have returned to the front, and known ones behind."""
+        is_known = [hash(raw) in self._hashes for raw in unread]
+        return len(unread) - is_known[::-1].index(True) if any(is_known) and not is_known[0] else 0
+
     def advance(self, batch: Sequence[bytes], offset: int) -> None:
         """Move behind a batch that was read from *offset*."""
         self.position = offset + len(batch)
@@ -197,6 +202,7 @@ class MessageReader:
             if offset and not known:
                 cursor.position = max(0, cursor.position - self._batch_size + 1)
                 continue
+            remaining += cursor.count_returned(batch[known:])
             cursor.advance(batch, offset)
             if new := batch[known : known + remaining]:
                 positions = enumerate(new, offset + known)

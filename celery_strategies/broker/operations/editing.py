@@ -18,6 +18,8 @@ from celery_strategies.broker.store import Store
 
 #: The most jobs that one script call edits.
 EDIT_BATCH_SIZE = 50
+#: The most messages of Kombu's lists that one call passes, which it does only if all its jobs are gone.
+MAX_DEPTH = 5_000_000
 
 
 class Edit(NamedTuple):
@@ -78,14 +80,15 @@ def cancel_jobs(
 def split_edits(edits: Iterable[Edit]) -> Iterator[list[Edit]]:
     """Yield batches of edits whose cost is bounded."""
     batch: list[Edit] = []
-    size = 0
+    size = depth = 0
     for edit in edits:
         batch.append(edit)
         size += len(edit.job.raw)
-        if len(batch) == EDIT_BATCH_SIZE or size >= MAX_BATCH_BYTES:
+        depth += 0 if edit.job.record else edit.job.jobs_ahead
+        if len(batch) == EDIT_BATCH_SIZE or size >= MAX_BATCH_BYTES or depth >= MAX_DEPTH:
             yield batch
             batch = []
-            size = 0
+            size = depth = 0
     if batch:
         yield batch
 

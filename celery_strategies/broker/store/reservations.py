@@ -221,7 +221,7 @@ class ReservationOperations(BaseStore):
         while remaining > 0:  # Messages that are published from now on are behind the retry.
             moved, searched, left = self.run_script("classify_retry", tag.encode(), offset)
             offset += searched
-            remaining = min(remaining - moved - searched, left)
+            remaining = min(remaining - moved, left)
 
     def requeue(self, tag: DeliveryTag, reason: RequeueReason, max_deliveries: int = 0) -> bool:
         """End a reservation and return its message to the queue.

@@ -281,7 +281,7 @@ class ProcessPool(SlotPool[Child]):
 
     def _is_cancelled_in_redis(self, child: Child) -> bool:
         """Return whether Redis says that a dead child's job is cancelled. An outage must not delay its report."""
-        if time.monotonic() < self.table.worker.heartbeat_at + self.settings.takeover_after / 2:
+        if time.monotonic() < self.table.worker.heartbeat_at + self.settings.short_lease / 2:
             with suppress(*REDIS_ERRORS):
                 tag = DeliveryTag(self.context.worker_id, child.index, child.job_id)
                 return self.context.store.check_cancelled(tag)

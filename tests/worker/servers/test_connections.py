@@ -7,7 +7,7 @@ import signal
 from contextlib import closing
 
 import pytest
-from celery import chain
+from celery import chain, chord
 
 from tests.support.proxy import Proxy
 from tests.support.records import get_records
@@ -205,3 +205,16 @@ def test_jobs_go_on_after_a_nat_has_forgotten_the_idle_connections(
         proxy.blackhole()
         send_chains(app, 1)
         assert log.wait(4, 40) == ["a0", "b0"] * 2
+
+
+@pytest.mark.parametrize("pool", ["threads", "gevent"])
+def test_a_chord_counts_every_member_at_the_limit_of_connections(
+    app, broker, start_worker, log, pool
+):
+    start_worker(pool=pool, slots=10, task_ignore_result=False)
+    work = app.tasks["work"]
+    members = [work.si("member", 0.01).set(queue="held", ignore_result=False) for _ in range(100)]
+    chord(members, work.si("body")).apply_async()
+    broker.client.config_set("maxclients", len(broker.client.client_list()) + 3)
+    broker.client.rename("held", "jobs")
+    assert log.wait(101, 60) == ["member"] * 100 + ["body"]

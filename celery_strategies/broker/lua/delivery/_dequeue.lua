@@ -187,10 +187,11 @@ local function classify_new(queue, priorities, lists, options, count)
       local priority = priorities:sub(i, i)
       local allowed = room.count_allowed(queue)
       if allowed == 0 and not fair_share.has_eligible(queue, priority) then
-        allowed = room.request(queue, list, options)
+        allowed = room.allow_for_idle_slot(queue, list, options)
       end
       local batch_size = math.min(length > remaining and MIN_CLASSIFIED or length, allowed)
       local moved = classifier.classify(queue, priority, options, batch_size)
+      room.note_taken(queue, moved, allowed)
       remaining, count = math.max(MIN_CLASSIFIED, remaining - moved), count - 1
       is_partial = is_partial or moved > 0 and moved < length
       if count == 0 then
@@ -235,7 +236,9 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
     local reads_list, message = not job and has_new and not options.tenant_header, nil
     if reads_list and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) then
       -- The job may turn out to need a record, for its ETA or a limit.
-      message = room.request(queue, list, options) > 0 and commands.call_list('RPOP', list)
+      local allowed = room.allow_for_idle_slot(queue, list, options)
+      message = allowed > 0 and commands.call_list('RPOP', list)
+      room.note_taken(queue, message and 1 or 0, allowed)
       reservation = {}
     end
     if job or message then
@@ -283,7 +286,7 @@ function dequeue.peek(reservation, queue, priority)
     turn = fair_share.peek(queue, priority)
   end
   local is_listed = not options.tenant_header and (commands.call_list('LLEN', list) or 0) > 0
-  is_listed = is_listed and room.request(queue, list, options) > 0
+  is_listed = is_listed and room.allow_for_idle_slot(queue, list, options) > 0
   return is_listed and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) or nil
 end
 

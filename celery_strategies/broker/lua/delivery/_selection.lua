@@ -6,6 +6,7 @@
 --   standby                      on which queues the worker is a standby, or nil; see _registration.lua
 --   last_position, stored_turns  the fields `round_robin` and `turns` of the worker's hash; see _strategies.lua
 --   names, priorities, options   by position. The options are JSON, or false for a plain queue.
+--   met_empty                    true once a queue has turned out to have no job for this call
 --   first_key                    the lists of position i are KEYS[first_key[i]] to KEYS[first_key[i + 1] - 1]
 local reservations = require('reservations')
 
@@ -24,7 +25,8 @@ function selection.read_queues(fetch, first)
   end
   fetch.names, fetch.priorities, fetch.first_key = names, priorities, first_key
   fetch.options = #names > 0 and call('HMGET', keys.queues, unpack(names)) or {}
-  fetch.is_empty, fetch.keys_left = {}, {}
+  -- While all queues that a slot tries have jobs, looking for empty ones would only cost time.
+  fetch.expects_empty = not fetch.previous or fetch.previous.met_empty or #names > GROUP_SIZE
 end
 
 -- Return whether to skip a queue because a worker of higher consumer priority consumes it. Once in each poll interval,
@@ -61,12 +63,18 @@ end
 -- not for a counter, which could be wrong. One command counts those of the queue's group. Single queues are then
 -- checked only until all of those keys are accounted for.
 function selection.is_known_empty(fetch, position)
-  if fetch.is_empty[position] == nil and not is_promising(fetch, position) then
+  if not (fetch.expects_empty or fetch.met_empty) or is_promising(fetch, position) then
+    return false
+  elseif not fetch.is_empty then
+    fetch.is_empty, fetch.keys_left = {}, {}
+  end
+  if fetch.is_empty[position] == nil then
     local first = position - (position - 1) % GROUP_SIZE
     local left = fetch.keys_left[first] or count_keys(fetch, first, math.min(first + GROUP_SIZE - 1, #fetch.names))
     local own = left > 0 and count_keys(fetch, position, position) or 0
     fetch.keys_left[first] = left - own
     fetch.is_empty[position] = own == 0
+    fetch.met_empty = fetch.met_empty or own == 0 or nil
   end
   return fetch.is_empty[position]
 end
@@ -131,6 +139,7 @@ function selection.pop(fetch, order)
     if reservation then
       return position, reservation, job, message
     end
+    fetch.met_empty = true
   end
 end
 

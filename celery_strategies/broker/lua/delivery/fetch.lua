@@ -85,6 +85,7 @@ local function reserve_next(fetch)
     return nil
   end
   reservation.queue = fetch.names[position]
+  reservation.met_empty = fetch.met_empty
   reservation.tag = reservation.tag or reservations.build_tag(worker_id, slot)
   if not job then
     job = jobs.create(reservation.queue, reservation.priority, message, require('messages').decode(message))

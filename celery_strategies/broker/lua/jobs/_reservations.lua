@@ -10,6 +10,7 @@
 --   unique         a feature's claim on the job; see _hooks.lua
 --   share_by_time  true if the tenant is charged for the job's run time
 --   is_timed, is_borrowed   see _least_busy.lua
+--   met_empty      see _selection.lua
 --   fencing_token  set if the queue has a single active consumer
 --   due            true if the job was among the due jobs of its subqueue
 --   out_of_turn    true if the job started out of turn; see fair_share.take_turn()

@@ -2,8 +2,8 @@
 --
 -- A small job takes about half as much memory again when it is sorted by tenant or throttled, and more when it is
 -- scheduled. So while Redis is nearly full, a queue has a cap on such jobs: `max_records` in its state hash. The cap is
--- a little above what the queue had when the shortage began. At the cap, one job leaves Kombu's list for each that
--- starts. The backlog then drains in the order of its arrival, and frees memory as it would on stock Celery.
+-- a little above what the queue had when the shortage began. At the cap, jobs leave Kombu's list only as others
+-- start. The backlog then drains in the order of its arrival, and frees memory as it would on stock Celery.
 --
 -- If none of the jobs with a record may start, the cap would leave slots idle. It is then raised, unless the rest of
 -- the list could fill Redis.
@@ -25,7 +25,17 @@ local IDLE_SLOT_SHARE = 0.9
 local MEASURE_INTERVAL = 32
 -- How many other queues are measured on a server that evicts.
 local SAMPLED_QUEUES = 20
+-- A job that runs frees more memory than a record takes. So the cap grows by this for each message that leaves the
+-- list, and a backlog in which fewer than this share of the jobs must wait is never held up.
+local CREDIT = 0.25
 local REPORT_INTERVAL_MS = 5000
+-- What workers log, by the field of the state hash that has the time of the last report.
+local PROBLEMS = {
+  unsorted_at = 'Redis is nearly full, so the backlog of queue %s is not sorted, and new jobs wait behind %s. '
+    .. 'Raise maxmemory, or run `celery strategies doctor`',
+  held_up_at = 'Redis is nearly full, so slots stay idle beside the backlog of queue %s, and new jobs wait behind %s. '
+    .. 'Its first jobs wait for an ETA, a limit or a pause. Raise maxmemory, or resume or cancel them',
+}
 
 -- Return about how much memory the jobs take: those with a record, and those in the lists of this and other queues.
 local function measure_jobs(queue)
@@ -71,10 +81,10 @@ end
 
 -- Measure the memory, and set, lower or remove a queue's cap. Returns the cap. `wanted` is the length of a list whose
 -- jobs an idle slot waits for, if any.
-function room.review(queue, wanted)
+function room.update_cap(queue, wanted)
   local used, maxmemory = measure_shortage(queue)
   if not used then
-    call('HDEL', keys.state(queue), 'max_records', 'cap_reported_at')
+    call('HDEL', keys.state(queue), 'max_records', 'unsorted_at', 'held_up_at')
     return nil
   end
   local free = maxmemory - used
@@ -92,14 +102,22 @@ end
 -- Note that a queue's queued jobs, or its scheduled ones, have grown by `added` to a `count`.
 function room.note_growth(queue, count, added)
   if count % MEASURE_INTERVAL < added then
-    room.review(queue)
+    room.update_cap(queue)
   end
 end
 
 -- Return how many more jobs of a queue may get a record.
 function room.count_allowed(queue)
   local cap = room.get_cap(queue)
-  return cap and math.max(0, cap - count_records(queue)) or math.huge
+  return cap and math.max(0, math.floor(cap) - count_records(queue)) or math.huge
+end
+
+-- Note that a call has taken a `count` of messages from Kombu's lists, of those that were `allowed`.
+function room.note_taken(queue, count, allowed)
+  local cap = count > 0 and allowed < math.huge and room.get_cap(queue)
+  if cap then
+    call('HSET', keys.state(queue), 'max_records', cap + CREDIT * count)
+  end
 end
 
 -- Return the tenant with most of five messages from different parts of a list, or nil.
@@ -116,31 +134,30 @@ local function find_main_tenant(list, length, options)
 end
 
 -- Have the workers log that the cap holds back one of Kombu's lists, if that is long.
-function room.report(queue, list, options)
+function room.report(queue, list, options, is_slot_idle)
   local length = commands.call_list('LLEN', list) or 0
   if length <= constants.SMALL_BACKLOG then
     return
   end
-  local reported_at = tonumber(call('HGET', keys.state(queue), 'cap_reported_at')) or 0
+  local field = is_slot_idle and 'held_up_at' or 'unsorted_at'
+  local reported_at = tonumber(call('HGET', keys.state(queue), field)) or 0
   if math.abs(clock.now_ms - reported_at) >= REPORT_INTERVAL_MS then
-    call('HSET', keys.state(queue), 'cap_reported_at', clock.now_ms)
+    call('HSET', keys.state(queue), field, clock.now_ms)
     local tenant = options.tenant_header and find_main_tenant(list, length, options)
-    local problem = 'Redis is nearly full, so the backlog of queue %s is not sorted, and new jobs wait behind %s. '
-      .. 'Raise maxmemory, or run `celery strategies doctor`'
-    commands.report(problem:format(queue, tenant and 'those of tenant ' .. tenant or 'it'))
+    commands.report(PROBLEMS[field]:format(queue, tenant and 'those of tenant ' .. tenant or 'it'))
   end
 end
 
--- Like count_allowed(), for a slot that would otherwise stay idle beside one of Kombu's lists.
-function room.request(queue, list, options)
+-- Like count_allowed(), for a slot that would otherwise stay idle beside one of Kombu's lists. May raise the cap.
+function room.allow_for_idle_slot(queue, list, options)
   local allowed = room.count_allowed(queue)
   local length = allowed == 0 and commands.call_list('LLEN', list) or 0
   if length > 0 then
-    room.review(queue, length)
+    room.update_cap(queue, length)
     allowed = room.count_allowed(queue)
   end
   if allowed == 0 then
-    room.report(queue, list, options)
+    room.report(queue, list, options, true)
   end
   return allowed
 end

@@ -16,7 +16,7 @@ if not options or not options.tenant_header then
 elseif needs_lease and (call('GET', lease_key) or worker_id) ~= worker_id then
   return nil
 end
-room.review(queue)
+room.update_cap(queue)
 local allowed = room.count_allowed(queue)
 local moved = 0
 for i = 5, #ARGV do
@@ -25,6 +25,7 @@ for i = 5, #ARGV do
     room.report(queue, keys.kombu_list(queue, ARGV[i]), options)
   end
 end
+room.note_taken(queue, moved, allowed)
 if needs_lease and moved > 0 then
   call('SET', lease_key, worker_id, 'PX', LEASE_MS)
 elseif needs_lease then

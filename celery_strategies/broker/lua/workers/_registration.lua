@@ -154,7 +154,7 @@ local function choose_lease(info, single_active)
   for _, queue in ipairs(info.queues) do
     is_awaited = is_awaited or has_standby(queue, info.consumer_priority)
   end
-  return is_awaited and tonumber(info.takeover_after) or info.stale_after
+  return is_awaited and tonumber(info.short_lease) or info.stale_after
 end
 
 -- Register a worker for its queues. `request` has the digest, encoded_info and options of heartbeat.lua, and whether

@@ -66,7 +66,7 @@ for i = 2, #ARGV, 2 do
     end
   end
   if options and room.get_cap(queue) then
-    room.review(queue)
+    room.update_cap(queue)
   end
   if options and not next(options) then
     queues.drop_options_if_unused(queue) -- A fetch does so too, but may skip an empty queue.
