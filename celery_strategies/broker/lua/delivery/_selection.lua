@@ -46,11 +46,16 @@ local function is_promising(fetch, position)
   return #fetch.names == 1 or queue == fetch.woken_for or fetch.previous and queue == fetch.previous.queue
 end
 
--- Return how many of Kombu's lists, and indexes of subqueues, exist in the unpromising queues between two positions.
+-- Return whether the queue at a position is checked with its group. One of a few plain queues is cheap to check alone.
+local function is_grouped(fetch, position)
+  return (fetch.options[position] or #fetch.names > GROUP_SIZE) and not is_promising(fetch, position)
+end
+
+-- Return how many of Kombu's lists, and indexes of subqueues, exist in the grouped queues between two positions.
 local function count_keys(fetch, first, last)
   local names = {}
   for position = first, last do
-    local digits = not is_promising(fetch, position) and fetch.priorities[position] or ''
+    local digits = is_grouped(fetch, position) and fetch.priorities[position] or ''
     for i = 1, #digits do
       names[#names + 1] = KEYS[fetch.first_key[position] + i - 1]
       names[#names + 1] = fetch.options[position] and keys.subqueues(fetch.names[position], digits:sub(i, i)) or nil
@@ -59,24 +64,30 @@ local function count_keys(fetch, first, last)
   return redis.call('EXISTS', unpack(names))
 end
 
+-- Return count_keys() for one queue. One command counts the keys of its whole group. Single queues are then checked
+-- only until all of those are accounted for.
+local function count_keys_in_group(fetch, position)
+  fetch.key_counts = fetch.key_counts or { by_queue = {}, left_in_group = {} }
+  local counts = fetch.key_counts
+  if not counts.by_queue[position] then
+    local first = position - (position - 1) % GROUP_SIZE
+    local left = counts.left_in_group[first] or count_keys(fetch, first, math.min(first + GROUP_SIZE - 1, #fetch.names))
+    counts.by_queue[position] = left > 0 and count_keys(fetch, position, position) or 0
+    counts.left_in_group[first] = left - counts.by_queue[position]
+  end
+  return counts.by_queue[position]
+end
+
 -- Return whether the queue at a position is known to have no queued job. This asks for the keys that hold the jobs, and
--- not for a counter, which could be wrong. One command counts those of the queue's group. Single queues are then
--- checked only until all of those keys are accounted for.
+-- not for a counter, which could be wrong.
 function selection.is_known_empty(fetch, position)
   if not (fetch.expects_empty or fetch.met_empty) or is_promising(fetch, position) then
     return false
-  elseif not fetch.is_empty then
-    fetch.is_empty, fetch.keys_left = {}, {}
   end
-  if fetch.is_empty[position] == nil then
-    local first = position - (position - 1) % GROUP_SIZE
-    local left = fetch.keys_left[first] or count_keys(fetch, first, math.min(first + GROUP_SIZE - 1, #fetch.names))
-    local own = left > 0 and count_keys(fetch, position, position) or 0
-    fetch.keys_left[first] = left - own
-    fetch.is_empty[position] = own == 0
-    fetch.met_empty = fetch.met_empty or own == 0 or nil
-  end
-  return fetch.is_empty[position]
+  local count = is_grouped(fetch, position) and count_keys_in_group(fetch, position)
+    or redis.call('EXISTS', unpack(KEYS, fetch.first_key[position], fetch.first_key[position + 1] - 1))
+  fetch.met_empty = fetch.met_empty or count == 0 or nil
+  return count == 0
 end
 
 -- Pop the next job of the queue at a position, highest priority first. Only the priorities with the indexes `first` to
@@ -107,9 +118,13 @@ end
 
 -- Like selection.pop(), but try each priority in all queues before the next one, as Kombu's BRPOP does.
 local function pop_by_priority(fetch, order)
+  local candidates = {}
+  for _, position in ipairs(order) do
+    candidates[#candidates + 1] = not selection.is_known_empty(fetch, position) and position or nil
+  end
   for priority in (constants.PRIORITY_DIGITS):gmatch('%d') do
-    for _, position in ipairs(order) do
-      local index = not selection.is_known_empty(fetch, position) and fetch.priorities[position]:find(priority, 1, true)
+    for _, position in ipairs(candidates) do
+      local index = fetch.priorities[position]:find(priority, 1, true)
       local subqueues = index and keys.subqueues(fetch.names[position], priority)
       if index and redis.call('EXISTS', KEYS[fetch.first_key[position] + index - 1], subqueues) > 0 then
         local reservation, job, message = pop_queue(fetch, position, index, index)
