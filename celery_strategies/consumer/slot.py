@@ -101,7 +101,7 @@ class Slot:
             raise
         finally:
             self.stores.put(store)
-        worker.has_fetched = True
+        worker.fetched_at = self._fetched_at
         worker.fetches_fail_since = 0
         self.preferred_queue = None
         if self.pending_ack:

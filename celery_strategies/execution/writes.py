@@ -117,7 +117,10 @@ def repeat_publish(app: Celery, send_task: Callable[..., T], /, *args: object, *
         try:
             return send_task(*args, **options)
         except AttributeError:
-            # Kombu has reconnected while declaring the queue, and has then used the closed channel.
+            # Kombu has reconnected while declaring the queue, and has then used the closed channel. The producer
+            # that the members of a group share also keeps its channel after a failed attempt to reconnect.
+            if (producer := options.get("producer")) is not None:
+                producer.revive(producer.connection)
             return send_task(*args, **options)
 
     def disconnect() -> None:

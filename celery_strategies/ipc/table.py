@@ -80,8 +80,8 @@ class WorkerState(SharedStruct):
     heartbeat_at: float
     #: Whether a slot's call to Redis has failed since then.
     has_failed_call: bool
-    #: Whether Redis has answered a fetch of any slot, and since when all fetches have failed, or 0.
-    has_fetched: bool
+    #: When Redis last answered a fetch of any slot, and since when all fetches have failed. Either may be 0.
+    fetched_at: float
     fetches_fail_since: float
     #: When the sidecar last saw a slot that was working, or that would answer a wakeup.
     responsive_at: float
@@ -234,7 +234,7 @@ class SlotTable:
         """Return whether a slot has fetched, or the pool is meant to have none. False while slots crash at startup."""
         if not self.worker.target_slots:
             return not self.worker.starting
-        return self.worker.has_fetched and max(self.phases) > Phase.STARTING
+        return self.worker.fetched_at > 0 and max(self.phases) > Phase.STARTING
 
     def record_start(self, slot: int, task_name: str) -> None:
         """Count that a slot has started a job of a task. A task that is not in *task_names* is ignored."""

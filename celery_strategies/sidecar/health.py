@@ -55,7 +55,9 @@ def describe_health(state: SharedState) -> str:
         info.short_lease or info.stale_after
     ):
         return "not ready: Redis has accepted no recent heartbeat"
-    if not state.table.is_ready():
+    # With --max-tasks-per-child, all children of a busy worker may be starting at the same moment.
+    has_just_fetched = worker.fetched_at and now < worker.fetched_at + UNRESPONSIVE_SECONDS
+    if not (state.table.is_ready() or has_just_fetched):
         return "not ready: no slot has started. If this persists, check the worker's log"
     if worker.fetches_fail_since and now > worker.fetches_fail_since + OUTAGE_SECONDS:
         return "not ready: the slots cannot fetch from Redis. The worker's log has the reason"

@@ -251,3 +251,21 @@ def test_a_worker_that_cannot_replace_its_child_fails_and_busy_or_idle_ones_pass
     ] * 3
     (tmp_path / "continue").touch()
     wait_until(lambda: passes(STARTUP), "the worker is back", interval=0.2)
+
+
+def test_a_worker_stays_ready_while_it_replaces_all_its_children(passes, start, tmp_path):
+    with (tmp_path / "proj.py").open("a") as project:
+        project.write(
+            "import os, time, celery.signals\n"
+            "app.conf.update(worker_max_tasks_per_child=1, worker_proc_alive_timeout=600)\n"
+            "@celery.signals.worker_process_init.connect\n"
+            "def load(**_):\n"
+            "    if os.path.exists('slow'): open('loading', 'w'); time.sleep(20)\n"
+            "@app.task\n"
+            "def slow_down(): open('slow', 'w')\n"
+        )
+    start([*WORKER["args"], "-c", "1"])
+    wait_until(lambda: passes(STARTUP), "the worker has started", 60, 0.2)
+    start("celery -A proj call proj.slow_down").output()
+    wait_until((tmp_path / "loading").exists, "the next child starts")
+    assert passes(STARTUP)

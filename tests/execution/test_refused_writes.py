@@ -284,3 +284,14 @@ def test_a_worker_leaves_a_primary_that_has_become_a_replica(
         with Celery(broker=new.url, set_as_current=False) as operator:
             wait_until(lambda: operator.control.ping([worker.name]), "remote control answers")
     assert new.client.keys("*:failed") == []
+
+
+def test_a_shared_producer_gets_a_new_channel_after_a_failed_reconnect(app, redis, make_worker):
+    make_worker()
+    with app.producer_or_acquire() as producer:
+        app.send_task("work", ["a"], producer=producer)
+        # What Kombu leaves behind.
+        producer.channel.close()
+        producer.connection.collect()
+        app.send_task("work", ["b"], producer=producer)
+    assert redis.client.llen("jobs") == 2

@@ -17,6 +17,7 @@ from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.audit import Actor
+from celery_strategies.broker.operations.browse import ListCursor
 from celery_strategies.broker.operations.editing import Edit, apply_edits, end_holds, split_edits
 from celery_strategies.errors import StrategiesError
 from celery_strategies.partitions import PartitionStore
@@ -166,10 +167,20 @@ class Operation:
             # Without the job that blocks an ordered sequence, workers would take the jobs behind it.
             if job_list and job_list.throttled_by and part.is_ordered(queue):
                 edits = [(job, edit._replace(holds=True)) for job, edit in edits]
-            self._apply(edits)
             if job_list and not job_list.is_subqueue:
-                for job, _ in edits:
-                    part.reader.cursor.note_removed(job.stored.raw)
+                self._apply_in_list(edits, part.reader.cursor)
+            else:
+                self._apply(edits)
+
+    def _apply_in_list(self, edits: Sequence[tuple[Job, Edit]], cursor: ListCursor) -> None:
+        """Apply edits to messages of one of Kombu's lists. Each call moves the later ones forward."""
+        removed = 0
+        for size in map(len, split_edits(edit for _, edit in edits)):
+            batch = edits[removed : removed + size]
+            self._apply([(job, edit.move_forward(removed)) for job, edit in batch])
+            removed += size
+        for job, _ in edits:
+            cursor.note_removed(job.stored.raw)
 
     def _decide(self, job: Job) -> Edit | str | None:
         """Return what an :data:`EditFunction` does."""
