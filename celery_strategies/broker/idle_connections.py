@@ -66,17 +66,25 @@ def is_unsent(error: BaseException | None) -> bool:
 
 
 def watch_publisher(connection: Any) -> None:
-    """Watch the pools of a Kombu connection that only publishes. Accepts None.
-
-    Also closes the second connection that Kombu opens for each channel, which it only uses for a first ``PING``.
-    """
+    """Watch the pools of a Kombu connection that only publishes, also those of its later channels. Accepts None."""
     # With broker_write_url, the connection may go to another kind of broker.
-    if connection is not None and connection.transport.driver_type == "redis":
-        for channel in list(connection.transport.channels):
-            if id(channel.pool) not in _pools:
-                watch_pool(channel.pool)
-                channel.async_pool.disconnect(inuse_connections=False)
-                close_sentinels(channel.async_pool)
+    if connection is None or connection.transport.driver_type != "redis":
+        return
+    transport = connection.transport
+    if "is_watched" not in vars(transport):
+        transport.is_watched = True
+        create_channel = transport.create_channel
+        transport.create_channel = lambda owner: _watch_channel(create_channel(owner))
+        for channel in list(transport.channels):
+            _watch_channel(channel)
+
+
+def _watch_channel(channel: Any) -> Any:
+    """Watch a channel's pool, and close the second connection that Kombu opens for a first ``PING``."""
+    watch_pool(channel.pool)
+    channel.async_pool.disconnect(inuse_connections=False)
+    close_sentinels(channel.async_pool)
+    return channel
 
 
 def close_unused_connections() -> None:

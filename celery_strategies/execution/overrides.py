@@ -58,11 +58,12 @@ def override_app(app: Celery) -> Iterator[None]:
 def _acquire_and_watch(
     acquire: Callable[..., Any], /, *args: object, **kwargs: object
 ) -> Iterator[Any]:
-    """Lend a producer as ``app.producer_or_acquire`` does, and afterwards watch the connections that it has opened."""
+    """Lend a producer as ``app.producer_or_acquire`` does, and watch its connections."""
     with acquire(*args, **kwargs) as producer:
+        watch_publisher(producer.connection)
         try:
             yield producer
-        finally:
+        finally:  # Kombu replaces the transport when it reconnects.
             watch_publisher(producer.connection)
 
 

@@ -17,7 +17,7 @@ from kombu.pools import ProducerPool
 
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.full_redis import allow_declarations_when_full
-from celery_strategies.broker.idle_connections import watch_publisher
+from celery_strategies.broker.idle_connections import close_unused_connections, watch_publisher
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.ipc.dormancy import get_interval
 from celery_strategies.ipc.table import WorkerState
@@ -124,6 +124,11 @@ class SlotsStep(bootsteps.StartStopStep):
             dispatcher.mutex = upstream.ReentrantMutex()
             watch_publisher(dispatcher.connection)
         consumer.task_consumer.channel.pool.disconnect()  # It has declared the queues, and sends nothing more.
+        if not self._starts:
+            with (
+                consumer.app.producer_or_acquire()
+            ):  # Mingle has used it, and would leave its connections open.
+                close_unused_connections()
         self.handlers = handlers = ControlHandlers(consumer, self.task_limits)
         handlers.broadcast_state()
         periodic = [

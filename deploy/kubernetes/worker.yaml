@@ -29,7 +29,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 10
             failureThreshold: 720
-          # Fails only if the worker is dead or frozen. A restart does not help if Redis is down.
+          # Fails only if the worker is dead, frozen or unable to start jobs. A restart does not help if Redis is down.
           livenessProbe:
             exec:
               command: [celery-strategies-health, live, /dev/shm/health]

@@ -179,6 +179,14 @@ def test_the_log_and_doctor_name_the_tenant_until_there_is_room_again(app, fleet
     assert not find_warnings()
 
 
+def test_doctor_leaves_room_and_says_what_it_has_not_checked(app, fleet: Fleet):
+    app.conf.worker_enable_remote_control = False
+    flood(fleet, 0.9)
+    before = fleet.client.info("memory")["used_memory_scripts"]
+    assert any("were not checked" in finding.message for finding in run_checks(app))
+    assert fleet.client.info("memory")["used_memory_scripts"] - before < 100_000
+
+
 def test_a_plain_queue_loses_its_cap_and_its_options_when_there_is_room_again(fleet: Fleet, clock):
     flood(fleet, 0.93, eta=get_eta(clock))
     schedule_all(fleet)

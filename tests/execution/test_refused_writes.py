@@ -290,8 +290,6 @@ def test_a_shared_producer_gets_a_new_channel_after_a_failed_reconnect(app, redi
     make_worker()
     with app.producer_or_acquire() as producer:
         app.send_task("work", ["a"], producer=producer)
-        # What Kombu leaves behind.
-        producer.channel.close()
-        producer.connection.collect()
-        app.send_task("work", ["b"], producer=producer)
+        producer.connection.collect()  # As Kombu does before it tries to reconnect.
+        app.send_task("work", ["b"], producer=producer, declare=[])
     assert redis.client.llen("jobs") == 2

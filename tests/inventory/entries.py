@@ -67,7 +67,7 @@ SETTINGS = {
     ),
     "broker_transport_options": different(
         "On the main process's own connections, `socket_timeout` defaults to 5 s and `health_check_interval` to 3 s. "
-        "Those on which tasks publish are unchanged. "
+        "Those on which tasks publish get no timeout, but are replaced after a minute without use. "
         "See also the options below."
     ),
     "broker_host broker_port broker_user broker_password broker_vhost broker_use_ssl broker_failover_strategy": KOMBU,
@@ -284,7 +284,8 @@ TRANSPORT_OPTIONS = {
     ),
     "priority_steps": same(SEPARATOR),
     "socket_timeout socket_connect_timeout health_check_interval": different(
-        "Apply to Kombu's connections. Those of slots time out after 5 s, and the sidecar's after a third of the lease."
+        "Apply to Kombu's connections. Those of slots time out after 5 s, and the sidecar's after 3.3 s, "
+        "or a third of `strategies_stale_after` if you set that."
     ),
     "max_connections": different(
         "Limits each of Kombu's pools, and also the connections that the slots of one process share."

@@ -49,6 +49,8 @@ WORKER_CONNECTIONS = 9
 MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers or slots"
 #: From this share of ``maxmemory`` on, the largest backlog is named. A server that refuses jobs hovers around 1.
 FULL_SHARE = 0.95
+#: The probes load a worker's scripts, which take half as many bytes as this, and which Redis then keeps.
+PROBE_BYTES = 3_000_000
 #: Seconds for which the replies of stock workers are remembered.
 POLL_INTERVAL = 60
 
@@ -147,10 +149,22 @@ def _check_workers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> lis
     return run("workers", store, snapshot, poll) + run("stock", consumed, poll)
 
 
+def _lacks_room_for_probes(store: PartitionStore) -> bool:
+    """Return whether more scripts could take a server past its limit. One that evicts makes room for them."""
+    info = store.get_server_info()
+    free = int(info.get("maxmemory", 0)) * (1 - get_memory_share(info))
+    evicts = info.get("maxmemory_policy") != "noeviction" and int(info.get("evicted_keys", 0))
+    return 0 < free < PROBE_BYTES and not evicts
+
+
 @register("probe")
 def _check_commands(store: PartitionStore) -> Iterator[Finding]:
     """Raise UnsupportedServer unless Redis accepts the commands that workers use. The other checks need them too."""
     probe_server(store)
+    if _lacks_room_for_probes(store):
+        message = "the workers' commands and keys were not checked, because that could fill Redis"
+        yield Finding.warning("server", message, "run doctor again when Redis has room")
+        return
     try:
         diagnostics.probe_worker_commands(store)
     except ResponseError as error:
@@ -170,6 +184,8 @@ def _check_commands(store: PartitionStore) -> Iterator[Finding]:
 @register("probe")
 def _check_keys(store: PartitionStore) -> Iterator[Finding]:
     """Report the jobs that no index lists."""
+    if _lacks_room_for_probes(store):
+        return
     for problem in repair_store(store, dry_run=True):
         yield Finding("keys", problem, "celery strategies repair")
 

@@ -32,7 +32,7 @@ local REPORT_INTERVAL_MS = 5000
 -- What workers log, by the field of the state hash that has the time of the last report.
 local PROBLEMS = {
   unsorted_at = 'Redis is nearly full, so the backlog of queue %s is not sorted, and new jobs wait behind %s. '
-    .. 'Raise maxmemory, or run `celery strategies doctor`',
+    .. 'Raise maxmemory, or cancel the backlog',
   held_up_at = 'Redis is nearly full, so slots stay idle beside the backlog of queue %s, and new jobs wait behind %s. '
     .. 'Its first jobs wait for an ETA, a limit or a pause. Raise maxmemory, or resume or cancel them',
 }
