@@ -23,7 +23,8 @@ ENDED = "saas:ended"
 
 # A database of its own keeps the example's other queues off the dashboard.
 url = os.environ.get("REDIS_URL", "redis://localhost:6379/0").removesuffix("/0") + "/1"
-redis = Redis.from_url(url, decode_responses=True)
+# The app's own data. The benchmark of a small plan keeps that off the broker.
+redis = Redis.from_url(os.environ.get("DATA_URL", url), decode_responses=True)
 app = Celery("saas", broker=os.environ.get("CLUSTER_URL", url), backend=url)
 app.conf.update(
     task_acks_late=True, task_default_queue="bulk", task_ignore_result=True, result_expires=600

@@ -25,6 +25,7 @@ from celery_strategies import checks
 from celery_strategies.admin.checks import doctor
 from celery_strategies.cli import strategies
 from celery_strategies.publishing import validation
+from celery_strategies.utils import override_item
 from tests.support.clock import Clock
 from tests.support.in_process import InProcessWorker
 from tests.support.project import LOG, make_app
@@ -47,6 +48,8 @@ SLOW_DIRECTORIES = {"cluster", "compatibility", "deploy", "faults", "neighbours"
 #: Collected only if named on the command line. Only the tox environments of that label have the neighbours' packages,
 #: and the random checker may fail without any change, so it is no gate.
 collect_ignore = ["neighbours", "checker/test_seeds.py"]
+#: Many tests wait for the end of a lease. A test gets the default with ``strategies_stale_after=None``.
+SHORT_LEASE = {"strategies_stale_after": 10}
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -247,6 +250,8 @@ def start_worker(
     def start(queues: str = "jobs", *options: str, **kwargs: Any) -> Worker:
         names = [name for name in kwargs if "_" in name]
         settings = {**app.conf.changes, **{name: kwargs.pop(name) for name in names}}
+        if not kwargs.get("stock"):
+            settings = SHORT_LEASE | settings
         workers.append(Worker(tmp_path, redis.url, settings, queues, *options, **kwargs))
         return workers[-1]
 
@@ -309,7 +314,10 @@ def make_worker(
         def make(queues: str = "jobs", slots: int = 1, **settings: Any) -> InProcessWorker:
             app.conf.update(settings)
             names = queues.split(",") if queues else ()
-            return workers.enter_context(closing(InProcessWorker(app, names, slots)))
+            # Only while the worker reads its settings. An app with any of ours publishes differently.
+            [(name, lease)] = SHORT_LEASE.items()
+            with override_item(app.conf.changes, name, app.conf.changes.get(name, lease)):
+                return workers.enter_context(closing(InProcessWorker(app, names, slots)))
 
         yield make
 

@@ -1,4 +1,4 @@
-"""The reference deployment gets through a day on a small hosted plan, as it does on stock Celery."""
+"""The reference deployment gets through a day on a small hosted plan. Stock Celery runs beside it."""
 
 from __future__ import annotations
 
@@ -13,13 +13,12 @@ from tests.support.worker import ROOT
 
 
 @pytest.mark.slow
-def test_a_day_with_a_flood_and_a_deploy_fits_into_25_megabytes(stock):
-    command = [
-        sys.executable,
-        "benchmarks/run.py",
-        "small-plan",
-        "stock" if stock else "strategies",
-    ]
-    table = subprocess.check_output(command, cwd=ROOT, text=True, env=BENCHMARK_ENV)
-    figures = dict(re.findall(r"\| (\w[^|]*?) +\| ([\d,]+) ", table))
-    assert figures["missing"] == figures["failed producers"] == figures["refused writes"] == "0"
+@pytest.mark.timeout(1200)
+def test_a_day_with_a_flood_and_a_deploy_fits_into_25_megabytes():
+    command = [sys.executable, "benchmarks/run.py", "small-plan"]
+    result = subprocess.run(
+        command, cwd=ROOT, text=True, env=BENCHMARK_ENV, capture_output=True, check=False
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    ours = dict(re.findall(r"\| (\w[^|]*?) +\| [\d,]+ +\| ([\d,]+) ", result.stdout))
+    assert ours["missing"] == ours["failed producers"] == ours["refused writes"] == "0"

@@ -24,7 +24,6 @@ LOG = "log"
 #: Default settings, which a test may override.
 SETTINGS = {
     "broker_connection_retry_on_startup": True,
-    "strategies_stale_after": 10,  # Many tests wait for the end of a lease.
     "task_default_queue": "jobs",
     "task_ignore_result": True,
 }
