@@ -58,13 +58,23 @@ def operate(app: Celery, pool: str) -> None:
         sys.exit(f"The cancel has missed jobs: {cancelled}")
 
 
-def flood(names: Sequence[str], pool: str) -> None:
-    """Publish a job for each name as fast as possible, and then call the operator."""
+def prepare_flood(redis: Any, names: Sequence[str]) -> list[bytes]:
+    """Return a message for each name. On a busy machine, Celery would publish them no faster than they run."""
+    import saas
+
+    for name in names:
+        saas.send_email.apply_async(("Coil", name, FLOOD_JOB_SECONDS), queue="bulk")
+    return list(iter(lambda: redis.rpop("bulk"), None))
+
+
+def flood(redis: Any, messages: Sequence[bytes], pool: str) -> None:
+    """Publish 4,000 messages a second, and then call the operator."""
     import saas
 
     time.sleep(FLOOD_AT)
-    for name in names:
-        saas.send_email.apply_async(("Coil", name, FLOOD_JOB_SECONDS), queue="bulk")
+    for start in range(0, len(messages), 100):
+        redis.lpush("bulk", *messages[start : start + 100])
+        time.sleep(0.025)
     for name in MISTAKES:
         saas.send_email.apply_async(("Coil", name, 0), queue="bulk", task_id=name, countdown=3600)
     operate(saas.app, pool)
@@ -83,19 +93,20 @@ def measure(pool: str, megabytes: int, connections: int, flood_size: int) -> dic
         import saas
         from load import Fleet, build_day
 
-        redis: Any = Redis.from_url(url)
+        redis: Any = Redis.from_url(saas.url)
         redis.config_set("maxmemory", f"{megabytes}mb")
         redis.config_set("maxclients", connections)
         requests = build_day()
         names = [f"flood/{number}" for number in range(flood_size)]
         expected = {name for request in requests for name in (*request.jobs, *request.pages)}
         expected.update(names)
+        messages = prepare_flood(redis, names)
         most_connections = ended = 0
         with Fleet(pool) as fleet, ThreadPoolExecutor() as executor:
             fleet.deploy()
             producers = [
                 executor.submit(fleet.run_day, requests),
-                executor.submit(flood, names, pool),
+                executor.submit(flood, redis, messages, pool),
             ]
             deadline = time.monotonic() + TIMEOUT
             while ended < len(expected) and time.monotonic() < deadline:
