@@ -267,7 +267,6 @@ class StrategyConsumerMixin(ConsumerMixin):
         if job is None:
             return False
         slot.table.worker.has_unreported_jobs = True
-        slot.state.is_reporting = True
         try:
             disposal = self._report_job(job)
         except Exception:  # The claim expires, and a slot tries again.
@@ -278,8 +277,6 @@ class StrategyConsumerMixin(ConsumerMixin):
             )
         else:
             slot.call_with_retry(lambda store: store.confirm_report(job, disposal))
-        finally:
-            slot.state.is_reporting = False
         return True
 
     # The hooks of the loop, which a Celery worker overrides

@@ -156,8 +156,6 @@ class SlotState(SharedStruct):
     soft_timeout_job: int
     #: The job to which the main process last sent SIGTERM.
     terminated_job: int
-    #: Whether the slot is telling Celery of a failed or cancelled job, which runs the app's errbacks.
-    is_reporting: bool
     #: Whether the slot must stop after its current job.
     should_stop: bool
     #: The job that has started and not ended, or 0, and its description. See ``runs.py``.

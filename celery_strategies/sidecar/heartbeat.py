@@ -158,12 +158,12 @@ class Heartbeat:
         return reply
 
     def _is_running_job(self) -> bool:
-        """Return whether a slot holds or reports a job, and its process is alive."""
+        """Return whether a slot holds a job, and its process is alive."""
         table = self._context.table
         return any(
             slot.pid == 0 or is_process_active(slot.pid)
             for slot, phase in zip(table.slots, table.phases, strict=True)
-            if (phase in (Phase.FETCHED, Phase.RUNNING) or slot.is_reporting)
+            if phase in (Phase.FETCHED, Phase.RUNNING)
             # The main process clears the pid of a child that has exited.
             and (slot.pid or self._context.info.pool != "prefork")
         )

@@ -234,7 +234,8 @@ def test_a_worker_that_cannot_replace_its_child_fails_and_busy_or_idle_ones_pass
             "@celery.signals.task_failure.connect\n"
             "def report(**_):\n"
             "    while not os.path.exists('continue'): time.sleep(0.05)\n"
-            "@app.task\n"
+            # A requeued job would fail only later, and a slot would report that.
+            "@app.task(acks_late=False, reject_on_worker_lost=False)\n"
             "def crash(): os._exit(1)\n"
         )
     start_worker("idle", "--health-socket", "idle")

@@ -133,7 +133,7 @@ class SlotPool(BasePool, Generic[Handle]):
             self.context.dormancy.note_activity()
             index = next(unused)
             worker.peak_slots = max(worker.peak_slots, index + 1)
-            self.table.slots[index].should_stop = self.table.slots[index].is_reporting = False
+            self.table.slots[index].should_stop = False
             self.table.phases[index] = Phase.STARTING
             self.slots[index] = self.start_slot(index)
 
