@@ -19,6 +19,8 @@ REPORT_INTERVAL = 1
 MAX_REPORTS = 20
 #: Seconds between two reports for a queue that starts no jobs. Its jobs can still fail, and a report dates that.
 IDLE_REPORT_INTERVAL = 60
+#: Seconds between two compactions for queues that run only long jobs. Their logs grow in step, and would cause bursts.
+QUIET_COMPACTION_INTERVAL = 20
 
 
 class UsageReporter:
@@ -29,6 +31,9 @@ class UsageReporter:
         self.next_run = 0.0
         self._interval: float = REPORT_INTERVAL
         self._next_idle_report = time.monotonic() + IDLE_REPORT_INTERVAL
+        #: The queues that wait for such a compaction.
+        self._quiet_queues = deque[str]()
+        self._next_quiet_compaction = 0.0
         #: The reports that Redis has not confirmed, each after its number and its queue.
         self._unconfirmed = deque[tuple[int, str, UsageByTenant]]()
 
@@ -52,6 +57,9 @@ class UsageReporter:
             state.usage_report_number += 1
             self._unconfirmed.append((state.usage_report_number, queue, report))
         yield from self._send(store)
+        if self._quiet_queues and time.monotonic() >= self._next_quiet_compaction:
+            self._next_quiet_compaction = time.monotonic() + QUIET_COMPACTION_INTERVAL
+            yield from compact_log(store, self._quiet_queues.popleft())
 
     def finish(self, store: Store) -> None:
         """Send a last report, without yielding."""
@@ -64,8 +72,11 @@ class UsageReporter:
             is_log_due = send_report(store, self._worker.worker_id, number, queue, report)
             self._unconfirmed.popleft()
             yield
-            if is_log_due:
+            has_only_long_jobs = report.tenants and not report.total.starts
+            if is_log_due and not has_only_long_jobs:
                 yield from compact_log(store, queue)
+            elif is_log_due and queue not in self._quiet_queues:
+                self._quiet_queues.append(queue)
 
     def _collect(self, store: Store) -> dict[str, UsageByTenant]:
         """Read the run log, and return the reports by queue."""

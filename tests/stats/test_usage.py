@@ -393,3 +393,20 @@ def test_the_run_of_a_killed_child_counts(start_worker, send, read, log):
     send("a", "jobs", "die", 2, tenant="acme")
     wait_until(lambda: read().usage.total.starts == 3)
     assert log.read() == ["a"] * 3
+
+
+def test_queues_with_only_long_jobs_take_turns_at_compaction(make_worker, send, clock, monkeypatch):
+    worker = make_worker("a,b,c", slots=3)
+    for queue in "abc":
+        send("long", queue, "work", 600)
+    worker.drain()
+    compact_log = Mock(wraps=reporter.compact_log)
+    monkeypatch.setattr(reporter, "compact_log", compact_log)
+    monkeypatch.setattr(reporter, "time", Mock(monotonic=clock.time))
+    clock.advance(121)
+    usage_reporter = reporter.UsageReporter(worker.context)
+    for count in (1, 1, 2, 2, 3):
+        usage_reporter.finish(worker.context.store)
+        assert compact_log.call_count == count
+        clock.advance(11)
+    assert {call.args[1] for call in compact_log.call_args_list} == set("abc")
