@@ -51,9 +51,8 @@ def describe_health(state: SharedState) -> str:
     if worker.is_stuck:
         return "frozen: the event loop is blocked. The worker's log names the task"
     now = time.monotonic()
-    if not worker.heartbeat_at or now > worker.heartbeat_at + (
-        info.short_lease or info.stale_after
-    ):
+    max_silence = info.short_lease or info.stale_after
+    if not worker.heartbeat_at or now > worker.heartbeat_at + max_silence:
         return "not ready: Redis has accepted no recent heartbeat"
     # With --max-tasks-per-child, all children of a busy worker may be starting at the same moment.
     has_just_fetched = worker.fetched_at and now < worker.fetched_at + UNRESPONSIVE_SECONDS
@@ -61,10 +60,8 @@ def describe_health(state: SharedState) -> str:
         return "not ready: no slot has started. If this persists, check the worker's log"
     if worker.fetches_fail_since and now > worker.fetches_fail_since + OUTAGE_SECONDS:
         return "not ready: the slots cannot fetch from Redis. The worker's log has the reason"
-    if (
-        worker.heartbeat_at
-        > max(worker.responsive_at, worker.connect_failed_at) + UNRESPONSIVE_SECONDS
-    ):
+    unresponsive_since = max(worker.responsive_at, worker.connect_failed_at)
+    if worker.heartbeat_at > unresponsive_since + UNRESPONSIVE_SECONDS:
         return "frozen: no slot runs or takes jobs. A signal receiver may be blocking the worker"
     return "ready"
 

@@ -125,9 +125,8 @@ class SlotsStep(bootsteps.StartStopStep):
             watch_publisher(dispatcher.connection)
         consumer.task_consumer.channel.pool.disconnect()  # It has declared the queues, and sends nothing more.
         if not self._starts:
-            with (
-                consumer.app.producer_or_acquire()
-            ):  # Mingle has used it, and would leave its connections open.
+            # Mingle has used this producer. Acquiring it makes its connections watched, so that they can be closed.
+            with consumer.app.producer_or_acquire():
                 close_unused_connections()
         self.handlers = handlers = ControlHandlers(consumer, self.task_limits)
         handlers.broadcast_state()

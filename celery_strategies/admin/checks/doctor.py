@@ -49,7 +49,7 @@ WORKER_CONNECTIONS = 9
 MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers or slots"
 #: From this share of ``maxmemory`` on, the largest backlog is named. A server that refuses jobs hovers around 1.
 FULL_SHARE = 0.95
-#: The probes load a worker's scripts, which take half as many bytes as this, and which Redis then keeps.
+#: The free memory that the probes need. They load about 1.5 MB of scripts, which Redis then keeps.
 PROBE_BYTES = 3_000_000
 #: Seconds for which the replies of stock workers are remembered.
 POLL_INTERVAL = 60

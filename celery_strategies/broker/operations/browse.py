@@ -106,9 +106,14 @@ class ListCursor:
         return next(unknown, len(batch))
 
     def count_returned(self, unread: Sequence[bytes]) -> int:
-        """Return how many of some messages are extra: those that have returned to the front, and known ones behind."""
-        is_known = [hash(raw) in self._hashes for raw in unread]
-        return len(unread) - is_known[::-1].index(True) if any(is_known) and not is_known[0] else 0
+        """Return how many messages must not count as progress, because jobs have returned to the front.
+
+        Such a job is unknown, so the known messages behind it are read a second time.
+        """
+        known = [index for index, raw in enumerate(unread) if hash(raw) in self._hashes]
+        if not known or known[0] == 0:
+            return 0
+        return known[-1] + 1
 
     def advance(self, batch: Sequence[bytes], offset: int) -> None:
         """Move behind a batch that was read from *offset*."""

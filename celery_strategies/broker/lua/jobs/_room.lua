@@ -26,7 +26,7 @@ local MEASURE_INTERVAL = 32
 -- How many other queues are measured on a server that evicts.
 local SAMPLED_QUEUES = 20
 -- A job that runs frees more memory than a record takes. So the cap grows by this for each message that leaves the
--- list, and a backlog in which fewer than this share of the jobs must wait is never held up.
+-- list, and waiting jobs that are spread thinly over a backlog do not hold it up.
 local CREDIT = 0.25
 local REPORT_INTERVAL_MS = 5000
 -- What workers log, by the field of the state hash that has the time of the last report.
@@ -79,13 +79,13 @@ function room.get_cap(queue)
   return tonumber(call('HGET', keys.state(queue), 'max_records'))
 end
 
--- Measure the memory, and set, lower or remove a queue's cap. Returns the cap. `wanted` is the length of a list whose
--- jobs an idle slot waits for, if any.
+-- Measure the memory, and set, lower or remove a queue's cap. `wanted` is the length of a list whose jobs an
+-- idle slot waits for, if any.
 function room.update_cap(queue, wanted)
   local used, maxmemory = measure_shortage(queue)
   if not used then
     call('HDEL', keys.state(queue), 'max_records', 'unsorted_at', 'held_up_at')
-    return nil
+    return
   end
   local free = maxmemory - used
   local cap = count_records(queue) + math.max(MIN_RECORDS, math.floor(FREE_SHARE * free / RECORD_BYTES))
@@ -96,7 +96,6 @@ function room.update_cap(queue, wanted)
   end
   call('HSET', keys.state(queue), 'max_records', cap)
   queues.enable_subqueues(queue) -- A fetch reads the cap only of a queue that has options.
-  return cap
 end
 
 -- Note that a queue's queued jobs, or its scheduled ones, have grown by `added` to a `count`.
