@@ -1,27 +1,40 @@
-"""Random deployments of a multi-tenant app, and how long their jobs wait here and on stock Celery."""
+"""Random deployments of a multi-tenant app, and how long their jobs wait here and on stock Celery.
+
+``python -m tests.broker.deployments 0 1000`` runs a range of seeds. It describes each deployment in which a light
+tenant waits much longer than on stock Celery, and counts those in which one waits much less.
+"""
 
 from __future__ import annotations
 
+import argparse
 import heapq
 import json
 import math
+import tempfile
 from collections import defaultdict, deque
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
+from pathlib import Path
 from random import Random
 from typing import NamedTuple, Protocol
+
+from celery import Celery
 
 from celery_strategies.broker.models import WorkerInfo
 from celery_strategies.simulation.replay import Waits
 from tests.broker.fleet import FAIR, KEYS, Fleet, build_message
 from tests.support.clock import Clock
+from tests.support.redis_server import RedisServer
 
 QUEUES = ("default", "mail", "hooks", "reports", "bulk")
 #: The seconds for which light tenants publish, and after which a run ends.
 DURATION, END = 100, 200
 #: Long jobs take more seconds than this.
 LONG = 20
+#: One in this many deployments has a steady crowd.
+CROWD_EVERY = 5
 
 
 class Job(NamedTuple):
@@ -59,7 +72,7 @@ class Deployment:
 
 
 def draw_deployment(seed: int) -> Deployment:
-    """Return a deployment in which a few light tenants meet floods, fan-outs and long jobs."""
+    """Return a deployment in which a few light tenants meet floods, fan-outs, long jobs and crowds."""
     rng = Random(seed)
     queues = QUEUES[: rng.randint(1, len(QUEUES))]
     workers = [(queues, rng.choice([2, 4, 6])) for _ in range(rng.randint(1, 3))]
@@ -70,7 +83,10 @@ def draw_deployment(seed: int) -> Deployment:
     deployment.description.append(f"workers {workers}, plans {[tuple(each) for each in plans]}")
     slots = sum(count for _, count in workers)
     for number in range(rng.randint(1, 3)):
-        _add_load(deployment, rng, f"load{number}", rng.choice(queues), slots)
+        if number == 0 and seed % CROWD_EVERY == 0:
+            _add_crowd(deployment, rng, rng.choice(queues))
+        else:
+            _add_load(deployment, rng, f"load{number}", rng.choice(queues), slots)
     for number in range(rng.randint(3, 8)):
         _add_light_tenant(deployment, rng, f"light{number}", rng.choice(queues))
     deployment.jobs.sort(key=lambda job: job.published_at)
@@ -100,6 +116,29 @@ def _add_load(deployment: Deployment, rng: Random, name: str, queue: str, slots:
     for number in range(count):
         tenant = f"{name}-{number % tenants}" if tenants else None
         job = Job(start + number * spacing, tenant, run_time * rng.uniform(0.5, 1.5), queue)
+        deployment.jobs.append(job)
+
+
+def _add_crowd(deployment: Deployment, rng: Random, queue: str) -> None:
+    """Add many tenants that keep a queue just busy. A light tenant, or the jobs without one, may run an export."""
+    slots = sum(count for queues, count in deployment.workers if queue in queues)
+    if rng.random() < 0.5:
+        tenant = rng.choice(["exporter", "exporter", None])
+        label = f"{tenant or 'no tenant'} ({queue}, 0.3 s, one export)"
+        deployment.jobs.append(Job(-10, tenant, 600, queue))
+        for _ in range(rng.randint(3, 10)):
+            deployment.jobs.append(Job(rng.uniform(0, DURATION), tenant, 0.3, queue, label))
+        slots -= 1
+    run_time = rng.choice([2, 5])
+    tenants = rng.choice([2 * slots, 200])
+    spacing = run_time / slots / rng.uniform(0.95, 1.05)
+    deployment.description.append(
+        f"steady crowd in {queue}: a job of {run_time} s every {spacing:.2f} s, {tenants} tenants"
+    )
+    # The first jobs come at once, so that there is a short backlog from the start.
+    for number in range(-3 * slots, math.ceil(END / spacing)):
+        tenant = f"crowd-{number % tenants}"
+        job = Job(max(0, number * spacing), tenant, run_time * rng.uniform(0.5, 1.5), queue)
         deployment.jobs.append(job)
 
 
@@ -218,23 +257,59 @@ def run(deployment: Deployment, broker: Broker) -> list[Start]:
     return starts
 
 
-def compare(deployment: Deployment, ours: list[Start]) -> Iterator[str]:
-    """Describe each light tenant whose p95 wait is over twice that on stock Celery, plus one job's run time.
+def find_worse(deployment: Deployment, starts: list[Start], baseline: list[Start]) -> Iterator[str]:
+    """Describe each light tenant whose p95 wait is over twice that in the *baseline*, plus one job's run time.
 
     That job is not simply the longest, which would excuse nearly any wait. It is the longest of the short ones, or
     else as much of a long one as the tenant had to wait without any job starting on a worker of its queue.
     """
-    jobs, stock = deployment.jobs, run(deployment, StockBroker(deployment))
+    jobs = deployment.jobs
     for name in sorted({job.watched for job in jobs if job.watched}):
         own = {number: job for number, job in enumerate(jobs) if job.watched == name}
         before, after = (
-            Waits.summarize(starts[number].time - job.published_at for number, job in own.items())
-            for starts in (stock, ours)
+            Waits.summarize(result[number].time - job.published_at for number, job in own.items())
+            for result in (baseline, starts)
         )
         run_times = [job.run_time for job in jobs if job.run_time < LONG]
         for number, job in own.items():
-            first, last = job.published_at, ours[number].time
-            times = [time for time, queues in ours if job.queue in queues and first < time < last]
+            first, last = job.published_at, starts[number].time
+            times = [time for time, queues in starts if job.queue in queues and first < time < last]
             run_times += [b - a for a, b in pairwise([first, *sorted(times), last])]
         if after.p95 > 2 * before.p95 + max(run_times):
-            yield f"{name} waits {after.p95:.1f} s, and on stock Celery {before.p95:.1f} s"
+            yield f"{name} waits {after.p95:.1f} s instead of {before.p95:.1f} s"
+
+
+def _report(seeds: range, redis: RedisServer) -> None:
+    """Print the deployments that are worse than on stock Celery, and the totals. One can be both worse and better."""
+    worse = better = 0
+    for seed in seeds:
+        redis.flush()
+        deployment = draw_deployment(seed)
+        clock = Clock(redis.client)
+        with clock.install(Celery(broker=redis.url)), closing(Fleet(redis)) as fleet:
+            ours = run(deployment, RedisBroker(deployment, fleet, clock))
+        stock = run(deployment, StockBroker(deployment))
+        if findings := list(find_worse(deployment, ours, stock)):
+            print(f"Seed {seed}", *deployment.description, *findings, sep="\n  ", flush=True)
+        worse += bool(findings)
+        better += any(find_worse(deployment, stock, ours))
+    print(
+        f"Of {len(seeds):,} deployments, {worse} are worse than on stock Celery, and {better} are better"
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("start", type=int, help="the first seed")
+    parser.add_argument("stop", type=int, help="one more than the last seed")
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        redis = RedisServer(Path(folder))
+        try:
+            _report(range(args.start, args.stop), redis)
+        finally:
+            redis.stop()
+
+
+if __name__ == "__main__":
+    main()

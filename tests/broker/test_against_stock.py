@@ -1,23 +1,21 @@
 """In random deployments, light tenants wait no longer than on stock Celery.
 
-``DEPLOYMENT_SEEDS=0:1000 pytest tests/broker/test_against_stock.py`` reports each deployment in which they wait
-longer. ``docs/limitations.md`` lists the known causes.
+``deployments.py`` runs more seeds as a command. ``docs/limitations.md`` lists the known causes of longer waits.
 """
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
-from tests.broker.deployments import RedisBroker, compare, draw_deployment, run
+from tests.broker.deployments import RedisBroker, StockBroker, draw_deployment, find_worse, run
 
-SEEDS = range(*map(int, os.environ.get("DEPLOYMENT_SEEDS", "0:100").split(":")))
+SEEDS = range(100)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_light_tenant_waits_at_most_twice_as_long_as_on_stock_celery(fleet, clock, seed):
     deployment = draw_deployment(seed)
-    findings = list(compare(deployment, run(deployment, RedisBroker(deployment, fleet, clock))))
+    ours = run(deployment, RedisBroker(deployment, fleet, clock))
+    findings = list(find_worse(deployment, ours, run(deployment, StockBroker(deployment))))
     assert not findings, "\n".join(["", *deployment.description, *findings])
