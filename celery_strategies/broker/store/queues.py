@@ -25,10 +25,14 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.models.records import parse_member
 from celery_strategies.broker.store.base import BaseStore, encode_queues
 from celery_strategies.settings import LimitRule
+from celery_strategies.strategies import rotate
 
 
 class QueueOperations(BaseStore):
     """The operations on whole queues and limits."""
+
+    #: The queue that has used up the last batch of :meth:`promote_scheduled`.
+    _last_promoted: str | None = None
 
     def set_default_limit(self, limit: LimitId, rule: LimitRule) -> None:
         """Change the rule that the code gives a task limit. The parts that an operator has overridden still win."""
@@ -162,12 +166,17 @@ class QueueOperations(BaseStore):
     def promote_scheduled(self, queues: Iterable[str], worker_id: str | None = None) -> int | None:
         """Make jobs available whose ETA has passed, or whose rate limit or pause now allows them.
 
+        A call handles one batch. The queue that uses it up goes last in the next call, so a mass of due jobs delays
+        no other queue.
+
         Returns:
             Milliseconds until the next such time, or None if nothing is scheduled. With a *worker_id*, the result is
             a little later if another worker will call at that time.
         """
         now_ms = time.time() * 1000
-        delay_ms, has_outbox = self.run_script("promote_scheduled", now_ms, worker_id, *queues)
+        order = rotate(list(queues), self._last_promoted)
+        delay_ms, has_outbox, last = self.run_script("promote_scheduled", now_ms, worker_id, *order)
+        self._last_promoted = last.decode() if last else None
         if has_outbox:
             self.return_jobs()
         return delay_ms

@@ -1,6 +1,7 @@
 -- Make jobs available whose ETA has passed, or whose rate limit or pause now allows them.
 -- ARGV: prefix, the worker's time (Unix ms), worker id (optional), queue, ...
--- Returns: {milliseconds until the worker must call again, or nil if nothing is scheduled; 1 if the outbox has jobs}
+-- Returns: {milliseconds until the worker must call again, or nil if nothing is scheduled; 1 if the outbox has jobs;
+--   the queue that has used up the batch, or nil. The next call must begin after that queue.}
 -- Safe to repeat: each call promotes the next batch.
 
 -- Queues are checked in groups of this size, because most have nothing scheduled.
@@ -19,9 +20,10 @@ for first = 4, #ARGV, GROUP_SIZE do
   end
 end
 if #candidates == 0 then
-  return { false, call('EXISTS', keys.outbox) } -- Before the other modules are loaded, which takes long.
+  return { false, call('EXISTS', keys.outbox), false } -- Before the other modules are loaded, which takes long.
 end
 
+local budget = require('budget')
 local classifier = require('classifier')
 local limit_rules = require('limit_rules')
 local limits = require('limits')
@@ -31,8 +33,6 @@ local workers = require_lazily('workers')
 this_call.caller_promotes = true
 
 local worker_time_ms, worker_id = tonumber(ARGV[2]), ARGV[3]
--- The delay after which to call again if the call had no budget left for a queue.
-local RECHECK_MS = 500
 -- Plans of two workers that differ by no more than this are for the same time.
 local PLAN_TOLERANCE_MS = 10
 -- How much later than a queue's promoter its other workers call, in case the promoter has died.
@@ -48,10 +48,7 @@ local remaining = 100
 local function promote_jobs(queue)
   local count, next_due_ms = scheduled.drain(queue, worker_time_ms, remaining, classifier.enqueue_due)
   remaining = remaining - count
-  if next_due_ms then
-    return next_due_ms - worker_time_ms
-  end
-  return count == 0 and RECHECK_MS or 0 -- The batch or the byte budget has run out.
+  return next_due_ms and next_due_ms - worker_time_ms or 0
 end
 
 -- Re-evaluate the next batch of a queue's timers if queues.request_timer_review() has asked for that. Drops each rule
@@ -84,7 +81,7 @@ end
 -- until the next call is needed: 0 or less for at once, math.huge if there are no timers.
 local function fire_timers(queue)
   local key = keys.timers(queue)
-  for _, limit_id in ipairs(call('ZRANGEBYSCORE', key, '-inf', clock.now_ms, 'LIMIT', 0, math.max(0, remaining))) do
+  for _, limit_id in ipairs(call('ZRANGEBYSCORE', key, '-inf', clock.now_ms, 'LIMIT', 0, remaining)) do
     call('ZREM', key, limit_id)
     limits.mark_changed(limit_id)
     remaining = remaining - 1
@@ -122,7 +119,9 @@ for _, queue in ipairs(candidates) do
   if call('EXISTS', keys.timers(queue), keys.scheduled(queue)) > 0 then
     local timer_delay_ms = fire_timers(queue)
     delay_ms = math.min(delay_ms, plan_call(queue, math.min(timer_delay_ms, promote_jobs(queue))))
+    if remaining <= 0 or not budget.has_remaining() then
+      return { 0, call('EXISTS', keys.outbox), queue }
+    end
   end
 end
-delay_ms = remaining > 0 and delay_ms or 0
-return { delay_ms < math.huge and math.max(0, math.ceil(delay_ms)), call('EXISTS', keys.outbox) }
+return { delay_ms < math.huge and math.max(0, math.ceil(delay_ms)), call('EXISTS', keys.outbox), false }
