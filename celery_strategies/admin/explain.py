@@ -11,10 +11,12 @@ from celery import Celery
 
 from celery_strategies.admin.checks.partitions import get_drain_command
 from celery_strategies.admin.formatting import (
+    MAX_LISTED_NAMES,
     format_age,
     format_concurrency,
     format_count,
     format_duration,
+    format_names,
     format_pause,
     format_progress,
     format_rate,
@@ -25,17 +27,14 @@ from celery_strategies.admin.jobs.custom_states import read_reports
 from celery_strategies.admin.messages import parse_time, summarize_message
 from celery_strategies.admin.models import Job
 from celery_strategies.admin.snapshot import FINISHED_STATES, JobState, Queue, Snapshot
-from celery_strategies.broker.constants import LOCK_TTL_MS
+from celery_strategies.broker.constants import LOCK_TTL_MS, MIN_RUNNING_FOR_EXEMPTION
 from celery_strategies.broker.models import DeliveryTag, LimitId
-from celery_strategies.broker.operations.queries import JobList, get_demand
+from celery_strategies.broker.operations.queries import JobList, get_demand, get_exempt_tag
 from celery_strategies.broker.operations.workers import RunningJob, Worker
 from celery_strategies.errors import StrategiesError
 from celery_strategies.partitions import PartitionStore
 from celery_strategies.simulation.fair_share import is_passed_over, select_first
 from celery_strategies.strategies import STRATEGIES, Facts, order_queues
-
-#: The maximum number of jobs, queues, tenants or workers that a reason lists.
-MAX_LISTED_NAMES = 3
 
 
 class FetchStep(str, Enum):
@@ -264,7 +263,7 @@ class _Explainer:
                 )
             ]
             if preferred:
-                yield f"{worker.name} ({worker.strategy}) fetches from {_format_names(preferred)} first"
+                yield f"{worker.name} ({worker.strategy}) fetches from {format_names(preferred)} first"
 
     def check_priority(self) -> Iterator[str]:
         """Report fetchable jobs of a higher priority: in the same queue, and in others if priorities count across."""
@@ -346,18 +345,36 @@ class _Explainer:
         others = [self.queue.tenants[name] for name in turns if name != own.tenant]
         others.sort(key=lambda other: turns[other.name])
         at_least = ", at least" if self.queue.unlisted else ""
-        if preferred := [other for other in others if is_passed_over(tenant, other)]:
+        # While the queue may start an exempt job, only the turns count.
+        by_turn = self._may_start_exempt_job()
+        preferred = [other for other in others if is_passed_over(tenant, other)]
+        if preferred and not by_turn:
             names = [f"{format_tenant(each.name)} ({each.running} running)" for each in preferred]
             yield (
                 f"{format_tenant(tenant.name)} has {format_count(tenant.running, 'running job')}, "
-                f"which is more than its share, so it waits for {_format_names(names)}{at_least}"
+                f"which is more than its share, so it waits for {format_names(names)}{at_least}"
             )
         elif ahead := [
             format_tenant(other.name)
             for other in others
-            if turns[other.name] < turns[tenant.name] and not is_passed_over(other, tenant)
+            if turns[other.name] < turns[tenant.name]
+            and (by_turn or not is_passed_over(other, tenant))
         ]:
-            yield f"{format_tenant(tenant.name)} is served after {_format_names(ahead)}{at_least}"
+            yield f"{format_tenant(tenant.name)} is served after {format_names(ahead)}{at_least}"
+
+    def _may_start_exempt_job(self) -> bool:
+        """Return whether the queue's next job may be that of a tenant which is passed over."""
+        queue = self.queue
+        running = len(queue.running_jobs)
+        held = [job.queue for worker in queue.consumers for job in worker.running_jobs]
+        if queue.limit.is_full or held.count(queue.name) >= sum(
+            worker.slots for worker in queue.consumers
+        ):
+            running -= 1  # One of the queue's jobs must end before the next can start.
+        if not queue.options.share_by_time or running < MIN_RUNNING_FOR_EXEMPTION:
+            return False
+        tag = get_exempt_tag(self.store, queue.name)
+        return all(job.delivery_tag != tag for job in queue.running_jobs)
 
     def check_limits(self) -> Iterator[str]:
         """Report exhausted limits, and the running jobs that fill them."""
@@ -410,7 +427,7 @@ class _Explainer:
         consumers = self.queue.consumers
         if consumers and all(len(worker.running_jobs) >= worker.slots for worker in consumers):
             owners = _describe_tenants([job for worker in consumers for job in worker.running_jobs])
-            yield f"all slots of {_format_names([worker.name for worker in consumers])} are busy{owners}"
+            yield f"all slots of {format_names([worker.name for worker in consumers])} are busy{owners}"
 
     def _get_tenant(self) -> str | None:
         """Return the tenant under which the job is classified, or will be."""
@@ -444,7 +461,7 @@ class _Explainer:
             worker = job.worker if job.worker_is_alive else f"{job.worker} (dead)"
             runtime = format_age(job.started_at, self.snapshot.now)
             descriptions.append(f"{task} on {worker} for {runtime}")
-        return _format_names(descriptions, len(jobs))
+        return format_names(descriptions, len(jobs))
 
 
 def _describe_tenants(jobs: Sequence[RunningJob]) -> str:
@@ -452,10 +469,4 @@ def _describe_tenants(jobs: Sequence[RunningJob]) -> str:
     if not any(job.tenant for job in jobs):
         return ""
     counts = Counter(sorted(format_tenant(job.tenant) for job in jobs)).most_common()
-    return f" with jobs of {_format_names([f'{name} ({count:,})' for name, count in counts])}"
-
-
-def _format_names(names: Sequence[str], total: int | None = None) -> str:
-    """Join the first few names, as in ``a, b, c and 7 more``. Pass *total* if *names* is already truncated."""
-    omitted = (total or len(names)) - MAX_LISTED_NAMES
-    return ", ".join(names[:MAX_LISTED_NAMES]) + (f" and {omitted:,} more" if omitted > 0 else "")
+    return f" with jobs of {format_names([f'{name} ({count:,})' for name, count in counts])}"

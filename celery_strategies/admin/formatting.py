@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 
 from celery_strategies.admin.models import CancelResult, OperationResult
@@ -20,6 +20,9 @@ from celery_strategies.utils import format_tenant as format_tenant
 UNKNOWN = "-"
 #: Stands for the sum of the tenants, or of the limits, that are not listed by name.
 OTHERS = "(others)"
+
+#: The maximum number of jobs, queues, tasks, tenants or workers that a message lists.
+MAX_LISTED_NAMES = 3
 
 
 def format_duration(seconds: float) -> str:
@@ -179,3 +182,9 @@ def format_result(result: OperationResult, *, dry_run: bool = False) -> list[str
             "checkpoint. A job that never calls checkpoint() runs on to its end"
         )
     return lines
+
+
+def format_names(names: Sequence[str], total: int | None = None) -> str:
+    """Join the first few names, as in ``a, b, c and 7 more``. Pass *total* if *names* is already truncated."""
+    omitted = (total or len(names)) - MAX_LISTED_NAMES
+    return ", ".join(names[:MAX_LISTED_NAMES]) + (f" and {omitted:,} more" if omitted > 0 else "")

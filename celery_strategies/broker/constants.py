@@ -91,6 +91,9 @@ MAX_IDLE_CANDIDATES = 64
 CATCH_UP_TURNS = 4
 #: When sharing by time, a quiet tenant goes first for the run time of this many average jobs.
 CREDIT_JOBS = 16
+#: When sharing by time, one job may start although its tenant is passed over, if its queue already runs this many.
+#: On fewer slots, a long job would take too much from the other tenants.
+MIN_RUNNING_FOR_EXEMPTION = 3
 #: The first job of a tenant that returns is expected to take at most this many times the queue's mean.
 MAX_FIRST_ESTIMATE = 4
 #: The tenants with a backlog get a turn at least once for this many tenants that come and go on their credit.
@@ -102,10 +105,12 @@ LOAD_TOLERANCE = 1 - 1e-9
 LOAD_SKEW = 2**-36
 #: A job's run time moves its tenant's mean by one part in this many of their difference.
 RUN_TIME_SMOOTHING = 8
-#: Fields of a queue's hash ``run_times``, for ``_least_busy.lua``: the lower of the queue's mean and its last run time,
-#: its last start, and the slots that jobs without a tenant have borrowed.
+#: Fields of a queue's hash ``run_times``, for ``_least_busy.lua``: the queue's recent run time, its last start, and
+#: the slots that jobs without a tenant have borrowed.
 RECENT_FIELD = f"{ID_SEPARATOR}recent"
 STARTED_AT_FIELD, BORROWED_FIELD = f"{ID_SEPARATOR}started_at", f"{ID_SEPARATOR}borrowed"
+#: The field of that hash with the recent run time of the jobs without a tenant.
+NO_TENANT_RECENT_FIELD = f"{ID_SEPARATOR}no_tenant_recent"
 #: A queue begins to borrow only after it has started nothing for this long, because finding its next tenant is costly.
 BORROW_GAP_MS = 50
 #: The same for a slot whose job would have to yield. Otherwise jobs would keep yielding between equally busy queues.

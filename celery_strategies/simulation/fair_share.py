@@ -6,7 +6,6 @@ It serves ``explain`` and ``simulate``, and ``tests/admin/test_replay.py`` compa
 from __future__ import annotations
 
 import bisect
-import heapq
 import math
 from collections import deque
 from collections.abc import Sequence
@@ -16,11 +15,13 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 from celery_strategies.broker.constants import (
     CATCH_UP_TURNS,
     CREDIT_JOBS,
+    DEFAULT_RUN_TIME_MS,
     LOAD_SKEW,
     LOAD_TOLERANCE,
     MAX_CANDIDATES,
     MAX_FIRST_ESTIMATE,
     MAX_IDLE_CANDIDATES,
+    MIN_RUNNING_FOR_EXEMPTION,
     RUN_TIME_SMOOTHING,
     TIE_RANGE,
     TURN_UNITS,
@@ -83,6 +84,8 @@ class Start(NamedTuple):
     #: The virtual time that the tenant was charged.
     stride: int
     weight: float
+    #: Whether it has started although its tenant was passed over.
+    is_exempt: bool
 
 
 class FairQueue(Generic[Job]):
@@ -105,6 +108,9 @@ class FairQueue(Generic[Job]):
         self._mean_run_times: dict[str | None, float] = {}
         self._mean_stride = 0.0
         self.recent_run_time: float | None = None
+        self._no_tenant_recent: float | None = None
+        self._last_run_time = self._no_tenant_last = DEFAULT_RUN_TIME_MS / 1000
+        self._has_exempt_job = False
 
     def __bool__(self) -> bool:
         return bool(self._idle or self._busy)
@@ -133,13 +139,18 @@ class FairQueue(Generic[Job]):
             self._place(tenant)
 
     def peek(self) -> tuple[str, int, float | None]:
-        """Return the next tenant, its running jobs, and its mean run time, if it has one. A job must wait."""
+        """Return the next tenant, its running jobs, and its expected run time, if known. A job must wait."""
         tenant = self._select()
+        if self._by_time and not tenant.name:
+            return tenant.name, tenant.running, self._no_tenant_recent
         return tenant.name, tenant.running, self._mean_run_times.get(tenant.name)
 
     def start(self) -> tuple[Job, Start]:
         """Remove the next job, and count it as running. The queue must not be empty."""
-        tenant = self._select()
+        tenant = usual = self._select()
+        if self._by_time and self.running >= MIN_RUNNING_FOR_EXEMPTION and not self._has_exempt_job:
+            tenant = min([usual, *self._get_busy_candidates()], key=lambda state: state.finish_time)
+            self._has_exempt_job = tenant is not usual
         if not self._busy.pop(tenant.name, None):
             self._idle.remove((tenant.finish_time, tenant.name))
         stride, remainder = self._get_stride(tenant), tenant.finish_time % TIE_RANGE
@@ -154,12 +165,14 @@ class FairQueue(Generic[Job]):
         if not tenant.jobs:
             self._virtual_time += self._get_span(1 / VISITS_PER_TURN)
         self._place(tenant)
-        return job, Start(tenant.name, stride, tenant.weight)
+        return job, Start(tenant.name, stride, tenant.weight, is_exempt=tenant is not usual)
 
     def finish(self, start: Start, run_time: float) -> None:
         """End a job that has run for *run_time* seconds."""
         tenant, run_time = self._tenants[start.tenant], max(0.001, run_time)
         tenant.running, self.running = tenant.running - 1, self.running - 1
+        if start.is_exempt:
+            self._has_exempt_job = False
         if self._by_time:
             tenant.weight = tenant.weight if tenant.jobs else start.weight
             stride = self._get_stride(tenant, run_time)
@@ -169,6 +182,12 @@ class FairQueue(Generic[Job]):
         for name in (tenant.name, None):
             self._mean_run_times[name] = _smooth(self._mean_run_times.get(name), run_time)
         self.recent_run_time = min(run_time, self._mean_run_times[None])
+        if self._by_time:
+            self.recent_run_time = min(self.recent_run_time, self._last_run_time)
+        self._last_run_time = run_time
+        if not tenant.name:
+            self._no_tenant_recent = min(run_time, self._no_tenant_last, self._mean_run_times[""])
+            self._no_tenant_last = run_time
         self._busy.pop(tenant.name, None)
         self._place(tenant)
 
@@ -191,14 +210,20 @@ class FairQueue(Generic[Job]):
         elif tenant.jobs:
             bisect.insort(self._idle, (tenant.finish_time, tenant.name))
 
+    def _get_busy_candidates(self) -> list[_TenantState[Job]]:
+        """Return the first tenant of each load among those that have running jobs, the least loaded first."""
+        by_load: dict[float, _TenantState[Job]] = {}
+        for tenant in sorted(
+            self._busy.values(), key=lambda state: (state.finish_time, state.name)
+        ):
+            skew = 0 if tenant.weight == 1 else tenant.running * LOAD_SKEW
+            by_load.setdefault(tenant.running / tenant.weight * (1 + skew), tenant)
+        return [by_load[load] for load in sorted(by_load)]
+
     def _select(self) -> _TenantState[Job]:
         """Return the tenant with the lowest finish time among those that are not passed over."""
         candidates = [self._tenants[name] for _, name in self._idle[:1]]
-        by_load: dict[float, _TenantState[Job]] = {}
-        for each in sorted(self._busy.values(), key=lambda each: (each.finish_time, each.name)):
-            skew = 0 if each.weight == 1 else each.running * LOAD_SKEW
-            by_load.setdefault(each.running / each.weight * (1 + skew), each)
-        candidates += [by_load[load] for load in heapq.nsmallest(MAX_CANDIDATES, by_load)]
+        candidates += self._get_busy_candidates()[:MAX_CANDIDATES]
         tenant = _select_among(candidates)
         if tenant.running and len(self._idle) > 1:
             later = self._idle[1:MAX_IDLE_CANDIDATES]

@@ -151,6 +151,25 @@ def test_tenants_ahead_of_the_job_are_reported(reasons, publish, store, fake_wor
     assert reasons(minnow) == {"pause": "minnow in jobs is paused indefinitely"}
 
 
+def test_a_tenant_that_may_start_an_exempt_job_is_not_said_to_be_passed_over(
+    reasons, publish, store, fake_worker, clock
+):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key", share_by_time=True))
+    web1 = fake_worker("web1", "jobs", 5)
+    jobs = [publish(name, "whale") for name in "abcde"]
+    for slot in range(3):
+        web1.fetch(slot)
+    minnow = [publish(name, "minnow") for name in "fg"][-1]
+    tag = web1.fetch(3).tag
+    clock.advance(5)
+    store.ack(tag)
+    assert reasons(jobs[3]) == {"slots": "the job is next, and runs in the first free slot"}
+    assert reasons(minnow) == {"fair share": "minnow is served after whale"}
+    assert jobs[3].encode() in web1.fetch(3).message
+    assert "more than its share" in reasons(jobs[4])["fair share"]
+    assert "fair share" not in reasons(minnow)
+
+
 def test_a_tenant_within_its_share_waits_for_earlier_turns(reasons, publish, store, fake_worker):
     store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
     jobs = {tenant: [publish(name, tenant) for name in "ab"] for tenant in ("whale", "minnow")}

@@ -97,6 +97,8 @@ class Job:
     was_ordered: bool = False
     #: Whether its ordered sequence waits for it, because it has failed or its worker is missing.
     stops_sequence: bool = False
+    #: Whether its last fetch has ignored the load of its tenant.
+    is_exempt: bool = False
     #: The limits that count the job as running.
     acquired: set[LimitId] = field(default_factory=set)
     #: For limits with costs: what the job's start has paid.

@@ -177,4 +177,6 @@ class PreemptionModel:
             for tenant in {each.tenant for each in waiting} - {job.tenant}
         ]
         may = any(n / max(each) < (own + 1) / min(own_weights) for n, each in rivals)
-        return may, any(own / max(own_weights) >= (n + 1) / min(each) for n, each in rivals)
+        is_passed_over = any(own / max(own_weights) >= (n + 1) / min(each) for n, each in rivals)
+        goes_by_turn = job.is_exempt and self._model.count_queue(job.queue) > 3
+        return may, is_passed_over and not goes_by_turn

@@ -16,6 +16,7 @@ from typing import Any
 from celery_strategies.broker.constants import (
     BORROW_GAP_MS,
     BORROWED_FIELD,
+    NO_TENANT_RECENT_FIELD,
     RECENT_FIELD,
     SEQUENCE_HEADER,
     UNIQUE_FIELD,
@@ -35,6 +36,7 @@ from celery_strategies.broker.models import (
     WorkerInfo,
     encode_properties,
 )
+from celery_strategies.broker.operations.queries import get_exempt_tag
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
 from celery_strategies.unique.models import UniqueClaim
@@ -269,7 +271,11 @@ class Simulation:
             self._idle_worker = None if worker.is_standby else worker
             return None
         assert job in candidates, f"{job} was fetched instead of one of {candidates}"
-        self._check_share(job, candidates)
+        job.is_exempt = get_exempt_tag(self.store, job.queue) == reservation.tag
+        if job.is_exempt:
+            self._check_exemption(job)
+        else:
+            self._check_share(job, candidates)
         assert model.now >= worker.last_job_at + backoff_ms, "a standby did not back off"
         assert reservation.throttled_by == job.throttled_by
         self._check_message(job, reservation)
@@ -291,7 +297,7 @@ class Simulation:
         pause_ms, demands = max(1, abs(model.now - self.started_at[queue])), []
         for job in model.select(State.QUEUED, queue):
             for tenant in {job.tenant, None if job.is_migrated else job.tenant}:
-                fields = tenant or "", RECENT_FIELD, BORROWED_FIELD
+                fields = tenant or NO_TENANT_RECENT_FIELD, RECENT_FIELD, BORROWED_FIELD
                 mean, recent, borrowed = self.store.connection.execute("HMGET", key, *fields)
                 pace = int(max(float(mean or 0), float(recent or 1000)) / pause_ms)
                 counts = [model.count_running(queue, tenant)] if tenant else [0, int(borrowed or 0)]
@@ -418,6 +424,17 @@ class Simulation:
     def get_weights(self, queue: str, tenant: str | None) -> set[float]:
         """Return the weights that a tenant may have."""
         return self.seen_weights[queue, tenant] | ({1} if queue in self._unweighted else set())
+
+    def _check_exemption(self, job: Job) -> None:
+        """Check that a job's queue may start a job whatever the load of its tenant."""
+        model = self.model
+        assert model.options[job.queue].share_by_time, f"{job} is exempt when sharing by jobs"
+        assert model.count_queue(job.queue) >= 3, f"{job} is exempt on too few slots"
+        running = model.select(State.RESERVED, job.queue) + model.select(
+            State.ACKED_EARLY, job.queue
+        )
+        others = [other for other in running if other.is_exempt and other.acquired]
+        assert not others, f"{job} is exempt beside {others}"
 
     def _check_share(self, job: Job, candidates: list[Job]) -> None:
         """Check that a job's tenant should not have been passed over for one whose job needs no task limit."""

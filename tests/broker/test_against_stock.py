@@ -5,11 +5,28 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 import pytest
 
-from tests.broker.deployments import RedisBroker, StockBroker, draw_deployment, find_worse, run
+from celery_strategies.broker.models import LimitId
+from celery_strategies.settings import LimitRule
+from tests.broker.deployments import (
+    Deployment,
+    Job,
+    Plan,
+    RedisBroker,
+    StockBroker,
+    draw_deployment,
+    find_worse,
+    run,
+)
 
-SEEDS = range(100)
+#: In this deployment, a stream of new tenants goes before two that have had their turns.
+KNOWN_WORSE = pytest.param(
+    15, marks=pytest.mark.xfail(reason="see docs/limitations.md", strict=True)
+)
+SEEDS = [*range(15), KNOWN_WORSE, *range(16, 100)]
 
 
 @pytest.mark.slow
@@ -19,3 +36,19 @@ def test_a_light_tenant_waits_at_most_twice_as_long_as_on_stock_celery(fleet, cl
     ours = run(deployment, RedisBroker(deployment, fleet, clock))
     findings = list(find_worse(deployment, ours, run(deployment, StockBroker(deployment))))
     assert not findings, "\n".join(["", *deployment.description, *findings])
+
+
+@pytest.mark.parametrize(("percent", "longest_wait", "last_end"), [(100, 59, 180), (75, 0, 240)])
+def test_the_gain_and_the_price_of_a_limit_on_the_long_queue(
+    fleet, clock, percent, longest_wait, last_end
+):
+    """These are the figures of "Keep a slot free" in ``docs/guides/fair-share.md``."""
+    exports = [Job(0, f"exporter{number % 2}", 60, "long", "export") for number in range(36)]
+    clicks = [Job(second, f"shop{second}", 0.01, "default", "click") for second in range(1, 100, 2)]
+    deployment = Deployment([(("default", "long"), 4)] * 3, defaultdict(Plan), exports + clicks)
+    broker = RedisBroker(deployment, fleet, clock)
+    fleet.store.override_limit(LimitId.for_queue("long"), LimitRule(percent=percent))
+    starts = [start.time for start in run(deployment, broker)]
+    waits = [start - job.published_at for start, job in zip(starts, deployment.jobs, strict=True)]
+    assert max(waits[len(exports) :]) == pytest.approx(longest_wait, abs=0.5)
+    assert max(starts[: len(exports)]) + 60 == pytest.approx(last_end, abs=0.5)

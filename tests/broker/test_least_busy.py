@@ -15,6 +15,7 @@ from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, Slot
 from tests.support.clock import Clock
 
 QUEUES = "mail exports"
+BY_TIME = replace(FAIR, share_by_time=True)
 with_and_without_tenants = pytest.mark.parametrize(
     "options", [FAIR, QueueOptions()], ids=["fair", "plain"]
 )
@@ -213,6 +214,43 @@ def test_one_long_job_that_has_ended_does_not_slow_down_all_new_tenants(fleet, c
     assert turn_over(slots[:1], clock, 0.1, 1) + turn_over(slots[1:2], clock, 80, 1) == "bb"
     fleet.publish("new1-*1 new2-*1 new3-*1", "mail")
     assert turn_over(slots[:1], clock, 0.1, 5) == "nbnbn"
+
+
+@pytest.mark.parametrize(
+    ("options", "jobs", "expected"),
+    [
+        (BY_TIME, "q*1 x*1 y*1 z*1", 5),
+        (BY_TIME, "-*4", 5),
+        (QueueOptions(), "-*4", 5),
+        (FAIR, "q*1 x*1 y*1 z*1", 0),
+        (FAIR, "-*4", 0),
+    ],
+)
+def test_the_end_of_one_long_job_slows_a_queue_only_when_sharing_by_jobs(
+    fleet, clock, options, jobs, expected
+):
+    slots = start_worker(fleet, 4, options)
+    tenant = jobs[0]
+    fleet.publish(jobs, "mail")
+    fetch(slots)
+    fleet.publish("bulk*60", "exports")
+    assert turn_over(slots[:1], clock, 0.01, 1) == "b"
+    clock.advance(600)
+    fleet.publish(f"{tenant}*1", "mail")
+    assert fetch([slots[0], slots[0], slots[1]]) == f"{tenant}bb"
+    fleet.publish(f"{tenant}*5", "mail")
+    assert turn_over(slots[:2], clock, 0.1, 20).count(tenant) == expected
+
+
+def test_the_short_jobs_of_tenants_do_not_hide_a_flood_of_long_jobs_without_one(fleet, clock):
+    slots = start_worker(fleet, 3, BY_TIME)
+    fleet.publish("-*9", "exports")
+    fetch(slots)
+    assert turn_over(slots[:2], clock, 60, 2) == "--"
+    fleet.publish("quiet*1", "exports")
+    assert fetch(slots[2:]) == "q"
+    fleet.publish("a*9", "mail")
+    assert turn_over(slots[2:], clock, 0.1, 9) == "a" * 9
 
 
 @pytest.mark.parametrize("has_run_short_jobs", [False, True])

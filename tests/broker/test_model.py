@@ -806,6 +806,44 @@ class BusyQueuesRun(RandomRun):
         }
 
 
+class CrowdRun(RandomRun):
+    """A run in which tenants keep the slots of a queue busy, so that jobs become exempt. The queue also grows old."""
+
+    steps = 120
+
+    def __init__(self, store: SimulatedStore, random: Random) -> None:
+        super().__init__(store, random)
+        self.tenants = list(TENANTS)
+        self.tasks = [(), (), (), self.tasks[0]]
+        self.priorities = self.priorities[:2]
+        self.claims = [None]
+
+    @staticmethod
+    def draw_queues(random: Random) -> dict[str, QueueOptions]:
+        return {"q0": replace(FAIR, share_by_time=random.random() < 0.8)}
+
+    def draw_actions(self) -> dict[Callable[[], None], float]:
+        return super().draw_actions() | {
+            self.fill_slots: 20,
+            self.publish_jobs: 20,
+            self.pass_time: 15,
+            self.reach_checkpoints: 8,
+            self.grow_old: 3,
+        }
+
+    def grow_old(self) -> None:
+        """Advance the virtual times of the queue and of the task limits, so that the scripts soon set them back."""
+        keys, execute = self.store.keys, self.store.connection.execute
+        field = f"time:{self.random.choice(self.priorities)}"
+        times = {
+            keys.limit(LimitId.for_task(limit.name)): 10**13 - 20_000 for limit in self.tasks[-1]
+        }
+        for key, virtual_time in {keys.state("q0"): 2**52, **times}.items():
+            if execute("HEXISTS", key, field):
+                self.log("grow old", key, field)
+                execute("HSET", key, field, virtual_time)
+
+
 class FairShareRun(Simulation):
     """Tenants with a constant backlog, whose starts or run times must be proportional to their weights."""
 
@@ -892,6 +930,11 @@ def run_seed(kind: type[RandomRun | FairShareRun], store: SimulatedStore, seed: 
 def test_busy_queues_follow_the_model(store: SimulatedStore):
     for seed in SEEDS[::4]:
         run_seed(BusyQueuesRun, store, seed)
+
+
+def test_crowded_queues_follow_the_model(store: SimulatedStore):
+    for seed in SEEDS[::2]:
+        run_seed(CrowdRun, store, seed)
 
 
 def test_long_jobs_follow_the_model(store: SimulatedStore):

@@ -246,6 +246,21 @@ def test_a_tenant_that_holds_more_than_its_share_starts_no_job(rival):
     expect(history, "G5 share of slots", unless=rival == "premium")
 
 
+@pytest.mark.parametrize(
+    ("sharing", "running", "run_time"),
+    [("time", 3, 0.01), ("jobs", 3, 0.01), ("time", 1, 0.01), ("time", 3, 4)],
+)
+def test_one_job_at_a_time_is_exempt_from_its_tenants_share(sharing, running, run_time):
+    history = Builder(sharing=sharing).publish("a", tenant="minnow").run("a", 1.4, 1.41)
+    for number in range(running):
+        history.publish(f"long{number}", tenant="whale").run(f"long{number}", 0.01, 9, "w2")
+    for number in range(1, 5):
+        name = f"more{number}"
+        history.publish(name, tenant="whale").run(name, number, number + run_time)
+    is_exempt = (sharing, running, run_time) == ("time", 3, 0.01)
+    assert ("G5 share of slots" not in history.check()) == is_exempt
+
+
 @pytest.mark.parametrize(("deaths", "has_company"), [(1, False), (2, False), (2, True)])
 def test_only_a_repeated_sole_suspect_is_poison(deaths, has_company):
     history = Builder().publish("a", result="FAILURE WorkerLostError")

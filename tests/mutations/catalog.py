@@ -166,6 +166,15 @@ MUTATIONS = {
     "no-tenant-is-passed-over": Mutation(
         "broker/lua/fair_share/_fair_share.lua", "load >= level * constants.LOAD_TOLERANCE", "false"
     ),
+    "several-jobs-are-exempt": Mutation(
+        "broker/lua/fair_share/_fair_share.lua", "reservations.find(usual.exempt_tag)", "false"
+    ),
+    "exempt-on-few-slots": Mutation(
+        "broker/lua/fair_share/_fair_share.lua", "< constants.MIN_RUNNING_FOR_EXEMPTION", "< 0"
+    ),
+    "exempt-when-sharing-by-jobs": Mutation(
+        "broker/lua/fair_share/_fair_share.lua", "passed_over and turn.share_by_time", "passed_over"
+    ),
     "ended-job-keeps-its-load": Mutation(
         "broker/lua/limits/_limits.lua", "fair_share.update_load(queue, tenant)"
     ),

@@ -19,6 +19,7 @@ from celery_strategies.broker.keys import PARAMETER
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
     INDEFINITELY,
+    DeliveryTag,
     LimitId,
     QueueOptions,
     QueueSpec,
@@ -329,10 +330,17 @@ def get_weights(store: Store, queue: str, subqueues: Iterable[JobList]) -> dict[
     return {tenants[field]: float(weight) for field, weight in state.items()}
 
 
+def get_exempt_tag(store: Store, queue: str) -> DeliveryTag | None:
+    """Return the delivery tag of a queue's job that has started although its tenant was passed over."""
+    tag = store.connection.execute("HGET", store.keys.state(queue), "exempt")
+    return DeliveryTag.parse(tag.decode()) if tag else None
+
+
 def get_demand(store: Store, queue: str, tenant: str | None, running: int, now: float) -> int:
     """Return a queue's demand under ``least_busy``, given its next tenant and that tenant's running jobs."""
     fields = constants.RECENT_FIELD, constants.STARTED_AT_FIELD, constants.BORROWED_FIELD
-    stored = store.connection.execute("HMGET", store.keys.run_times(queue), tenant or "", *fields)
+    own_field = tenant or constants.NO_TENANT_RECENT_FIELD
+    stored = store.connection.execute("HMGET", store.keys.run_times(queue), own_field, *fields)
     mean, recent, started_at = (float(value or 0) / 1000 for value in stored[:3])
     own = running if tenant else int(stored[3] or 0)
     return compute_demand(own, mean, recent, abs(now - started_at))

@@ -5,7 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from celery_strategies.broker.constants import CATCH_UP_TURNS, CREDIT_JOBS
+from celery_strategies.broker.constants import (
+    CATCH_UP_TURNS,
+    CREDIT_JOBS,
+    MIN_RUNNING_FOR_EXEMPTION,
+)
 from tests.checker.checks.scheduling import (
     find_governed_runs,
     find_queued_spans,
@@ -97,18 +101,34 @@ def _get_credit(history: History, runs: list[Run], slots: int) -> int:
 
 def _count_reserved(history: History, job: Job, fetch: Run) -> int:
     """Return how many started jobs of a job's tenant and queue Redis may have counted when it fetched a run."""
+    return sum(run.job.tenant == job.tenant for run in _find_reserved(history, job.queue, fetch))
+
+
+def _find_reserved(history: History, queue: str, fetch: Run) -> list[Run]:
+    """Return the runs of a queue that Redis may have counted when it fetched another."""
     time = fetch.fetched_at
     # A slot's fetch ends its previous job.
     latest = {
         each.tag[:2] if each.tag else each: each for each in history.runs if each.fetched_at <= time
     }
-    return sum(
-        each is not fetch
-        and (each.job.queue, each.job.tenant) == (job.queue, job.tenant)
-        and time
-        < advance(each.postrun or each.end, HANDOVER if each.has_ended else 2, history.stalls)
-        for each in latest.values()
-    )
+    return [
+        run
+        for run in latest.values()
+        if run is not fetch
+        and run.job.queue == queue
+        and time < advance(run.postrun or run.end, HANDOVER if run.has_ended else 2, history.stalls)
+    ]
+
+
+def _remove_exempt(history: History, runs: list[Run]) -> Iterator[Run]:
+    """Leave out the runs that may have been exempt: one at a time, and only beside enough others of their queue."""
+    exempt_until = -math.inf
+    for run in sorted(runs, key=lambda run: run.end):
+        others = _find_reserved(history, run.job.queue, run)
+        if run.start >= exempt_until and len(others) >= MIN_RUNNING_FOR_EXEMPTION:
+            exempt_until = run.end
+        else:
+            yield run
 
 
 def check_loads(history: History) -> Iterator[Violation]:
@@ -138,10 +158,14 @@ def check_loads(history: History) -> Iterator[Violation]:
             own = _count_reserved(history, job, rival)
             level = max(1, (own + 1) / WEIGHTS.get(job.tenant or "", 1))
             if running / WEIGHTS.get(tenant or "", 1) >= level:
-                starts.append(rival.job.id)
+                starts.append(rival)
+        if history.config.sharing == "time":
+            starts = list(_remove_exempt(history, starts))
         if len(starts) > MAX_UNEXPLAINED_STARTS:
             message = f"tenants above their share started {len(starts)} jobs while {job.id} waited"
-            yield Violation("G5 share of slots", message, (job.id, *starts))
+            yield Violation(
+                "G5 share of slots", message, (job.id, *(rival.job.id for rival in starts))
+            )
 
 
 def _get_cost(history: History, run: Run) -> float:

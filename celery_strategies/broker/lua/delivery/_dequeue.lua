@@ -151,6 +151,7 @@ local function serve_tenant(turn, options, tag)
       weight = turn.header,
       limits = is_counted and { limit_id } or nil,
       share_by_time = options.share_by_time,
+      share_by_jobs = options.tenant_header and not options.share_by_time or nil,
       out_of_turn = turn.subqueue and true,
     }
     if kept then

@@ -6,7 +6,9 @@
 -- its last start was 1 s ago, that is 2 slots. After more than 2 s, it is none.
 --
 -- The next job should take as long as its tenant's mean, or the queue's recent run time if that is longer. So a fan-out
--- of long jobs is recognized even if its tenants have only run short ones before.
+-- of long jobs is recognized even if its tenants have only run short ones before. The recent run time is the shorter of
+-- the last two, or when sharing by jobs the last one. Jobs without a tenant have little in common, so they have a
+-- recent run time of their own in place of a mean, except when sharing by jobs.
 --
 -- A job that starts because of the demand *borrows* its slot. For jobs without a tenant, the demand has the slots that
 -- they have borrowed since a job of the queue last ended, in place of all their running jobs.
@@ -46,7 +48,8 @@ function least_busy.discount(count, queue, priorities, reservation, min_gap_ms)
       if tenant ~= ids.NO_TENANT then
         own = count_own(turn, reservation.tag)
       end
-      return math.min(count, own + math.floor(math.max(recent, call('HGET', key, tenant) or 0) / gap_ms))
+      local expected_ms = call('HGET', key, tenant == ids.NO_TENANT and constants.NO_TENANT_RECENT_FIELD or tenant)
+      return math.min(count, own + math.floor(math.max(recent, expected_ms or 0) / gap_ms))
     end
   end
   return count

@@ -10,6 +10,8 @@
 --
 -- When sharing by time, recent run time counts too. A tenant that returns continues from its last turn, but from no
 -- earlier than its credit before the virtual time. So a quiet tenant goes before those that have had their turns.
+-- And one running job of the queue may be *exempt*: it starts because its tenant has the earliest turn, whatever the
+-- load. Otherwise a tenant's one export would hold back its short jobs for as long as any other tenant was waiting.
 --
 -- A priority's index lists its subqueues, and the score of a tenant's main subqueue is one of these:
 --   its finish time  if the tenant has no running job
@@ -25,6 +27,11 @@ local TIE_RANGE = constants.TIE_RANGE
 local MAX_RUN_TIMES = 20000
 -- The field of that hash with the mean stride of the queue's jobs.
 local MEAN_STRIDE = ids.ALL_TENANTS .. 'stride'
+-- The fields of that hash with the run time of the queue's last job, and of its last job without a tenant.
+local LAST_RUN_TIME = ids.ALL_TENANTS .. 'last'
+local NO_TENANT_LAST_RUN_TIME = ids.ALL_TENANTS .. 'no_tenant_last'
+-- Beyond this, a virtual time is set back: see _rebase.lua.
+local MAX_TIME = 2 ^ 52
 -- An entry of `loads`: finish time, running jobs, weight, tenant. Equal loads are thus sorted by finish time.
 local ENTRY_FORMAT = '%020.0f %d %s %s'
 local BUSY = '-inf'
@@ -63,6 +70,7 @@ end
 --   virtual_time  the priority's
 --   priorities    the digits of the priorities in which the queue has had tenants
 --   lagging       the subqueue from mark_lagging(), or false
+--   exempt_tag    the delivery tag of the queue's exempt job, or false
 --   share_by_time
 -- Redis forgets the header when a tenant has no waiting job. A reservation then gives it as `known_header`.
 local function get_state(queue, priority, tenant, known_header)
@@ -70,8 +78,18 @@ local function get_state(queue, priority, tenant, known_header)
   local field, header_field = entry_field(priority, tenant), weight_field(priority, tenant)
   local override_field, time_field, lagging = 'weight_override:' .. tenant, 'time:' .. priority, 'lagging:' .. priority
   local key = keys.state(queue)
-  local stored =
-    call('HMGET', key, field, header_field, override_field, time_field, 'priorities', 'share_by_time', lagging)
+  local stored = call(
+    'HMGET',
+    key,
+    field,
+    header_field,
+    override_field,
+    time_field,
+    'priorities',
+    'share_by_time',
+    lagging,
+    'exempt'
+  )
   local override, header = tonumber(stored[3]) and stored[3], tonumber(stored[2]) and stored[2]
   return {
     queue = queue,
@@ -85,6 +103,7 @@ local function get_state(queue, priority, tenant, known_header)
     priorities = stored[5] or '',
     share_by_time = stored[6],
     lagging = stored[7],
+    exempt_tag = stored[8],
   }
 end
 
@@ -92,16 +111,29 @@ end
 --   tenant_mean, queue_mean  moving averages of the run time (ms)
 --   mean_stride              that of the strides of all tenants
 --   last_turn, field         the finish time of the tenant's last job, and the field that holds it
+--   last_run_time            that of the queue's last job (ms)
+--   no_tenant_last_run_time  that of its last job without a tenant
 local function get_run_times(state)
   if not state.run_times then
     local field = state.tenant .. constants.ID_SEPARATOR .. state.priority
-    local stored = call('HMGET', keys.run_times(state.queue), state.tenant, ids.ALL_TENANTS, MEAN_STRIDE, field)
+    local stored = call(
+      'HMGET',
+      keys.run_times(state.queue),
+      state.tenant,
+      ids.ALL_TENANTS,
+      MEAN_STRIDE,
+      field,
+      LAST_RUN_TIME,
+      NO_TENANT_LAST_RUN_TIME
+    )
     state.run_times = {
       tenant_mean = tonumber(stored[1]),
       queue_mean = tonumber(stored[2]),
       mean_stride = tonumber(stored[3]),
       last_turn = tonumber(stored[4]),
       field = field,
+      last_run_time = tonumber(stored[5]),
+      no_tenant_last_run_time = tonumber(stored[6]),
     }
   end
   return state.run_times
@@ -255,22 +287,28 @@ local function build_turn(queue, priority, tenant, finish_time, count)
   return turn
 end
 
+-- Return a score just above that of the entries of `loads` with some running jobs and a weight, which are strings.
+local function get_score_above(count, weight)
+  return '' .. get_load_score(tonumber(count), tonumber(weight)) * (1 + constants.LOAD_SKEW / 2)
+end
+
 -- Return the entry of `loads` that has the lowest finish time among those that are not passed over, or nil. `level` is
 -- as for is_passed_over(), from the tenants without an entry. Of the tenants that have the same running jobs and
 -- weight, only the first is read, because the others have later finish times.
+-- Also returns the entry's finish time, and if other entries are passed over, the score from which those begin.
 local function select_entry(loads, level)
   local best, best_time, lowest = nil, math.huge, '0'
   for _ = 1, constants.MAX_CANDIDATES do
-    local entry = call('ZRANGEBYSCORE', loads, lowest, '(' .. level, 'LIMIT', '0', '1')[1]
+    local entry = call('ZRANGEBYSCORE', loads, lowest, '+inf', 'LIMIT', '0', '1')[1]
     local finish_time, count, weight = (entry or ''):match('^(%S+) (%d+) (%S+) ')
     if not entry or fair_share.is_passed_over(count / weight, level) then
-      break
+      return best, best_time, entry and lowest
     elseif tonumber(finish_time) < best_time then
       best, best_time = entry, tonumber(finish_time)
     end
     -- This does not disqualify an earlier entry, whose load is no higher than this one's.
     level = math.min(level, (count + 1) / weight)
-    lowest = '' .. get_load_score(tonumber(count), tonumber(weight)) * (1 + constants.LOAD_SKEW / 2) -- Just above it.
+    lowest = get_score_above(count, weight)
   end
   return best, best_time
 end
@@ -288,7 +326,8 @@ local function get_idle_level(queue, priority)
   return level
 end
 
--- Return the turn of the tenant that goes next in a priority (see build_turn), or nil if no tenant is eligible.
+-- Return the turn of the tenant that goes next in a priority (see build_turn), or nil if no tenant is eligible. If
+-- tenants were passed over, the second result is the score in `loads` from which they begin.
 function fair_share.peek(queue, priority)
   local first, score = get_first(queue, priority)
   if not first or score ~= BUSY then
@@ -297,14 +336,14 @@ function fair_share.peek(queue, priority)
   local index, loads = keys.subqueues(queue, priority), keys.loads(queue, priority)
   local found = call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'WITHSCORES', 'LIMIT', '0', '2')
   local idle = found[1] and build_turn(queue, priority, found[1], found[2], 0)
-  local entry, finish_time = select_entry(loads, idle and 1 / idle.weight or math.huge)
+  local entry, finish_time, passed_over = select_entry(loads, idle and 1 / idle.weight or math.huge)
   if found[3] and finish_time < idle.finish_time then
     -- The entry outweighs the first tenant without a running job, but maybe not a later one. This does not happen at
     -- equal weights.
-    entry, finish_time = select_entry(loads, get_idle_level(queue, priority))
+    entry, finish_time, passed_over = select_entry(loads, get_idle_level(queue, priority))
   end
   if idle and idle.finish_time <= finish_time then
-    return idle
+    return idle, passed_over
   elseif not entry then
     return build_turn(queue, priority, first, 0, 0) -- `loads` was deleted from outside.
   end
@@ -315,7 +354,7 @@ function fair_share.peek(queue, priority)
     reposition(turn, 0)
     return fair_share.peek(queue, priority)
   end
-  return turn
+  return turn, passed_over
 end
 
 -- Let an unblocked subqueue start the priority's next job, even if its tenant is passed over. A priority has at most
@@ -331,14 +370,8 @@ function fair_share.clear_lagging(queue, priority, subqueue)
   end
 end
 
--- Return the turn that a fetch serves: that of peek(), unless a subqueue is lagging and can still be served. The turn
--- is then its tenant's, and names it as `subqueue`. Either way, the subqueue is no longer lagging.
-function fair_share.take_turn(queue, priority)
-  local turn = fair_share.peek(queue, priority)
-  local subqueue = turn and turn.lagging
-  if not subqueue then
-    return turn
-  end
+-- Return the turn of a lagging subqueue's tenant, if that can still be served. Either way, it is no longer lagging.
+local function take_lagging_turn(queue, priority, subqueue)
   fair_share.clear_lagging(queue, priority, subqueue)
   local state = get_state(queue, priority, (ids.parse_subqueue(subqueue)))
   state.finish_time, state.count, state.subqueue = get_finish_time(state), count_running(state), subqueue
@@ -348,7 +381,47 @@ function fair_share.take_turn(queue, priority)
   local tag = call('HGET', keys.state(queue), out_of_turn_field(state.tenant))
   local runs_another = tag and reservations.find(tag)
   local may_start = state.finish_time and is_unblocked and not runs_another
-  return may_start and state or turn
+  return may_start and state
+end
+
+-- Return the earliest turn of a tenant that was passed over, if it is before the `usual` one and may start an exempt
+-- job. The arguments are the results of peek().
+local function find_exempt_turn(usual, lowest)
+  local queue, priority = usual.queue, usual.priority
+  local earliest = { finish_time = usual.finish_time }
+  for _ = 1, constants.MAX_CANDIDATES do
+    local entry = call('ZRANGEBYSCORE', keys.loads(queue, priority), lowest, '+inf', 'LIMIT', '0', '1')[1]
+    if not entry then
+      break
+    end
+    local finish_time, count, weight, tenant = entry:match('^(%S+) (%d+) (%S+) (.*)$')
+    if tonumber(finish_time) < earliest.finish_time then
+      earliest = { finish_time = tonumber(finish_time), count = count, tenant = tenant, entry = entry }
+    end
+    lowest = get_score_above(count, weight)
+  end
+  if not earliest.entry or running.count_queue(queue) < constants.MIN_RUNNING_FOR_EXEMPTION then
+    return nil
+  elseif usual.exempt_tag and reservations.find(usual.exempt_tag) then
+    return nil
+  end
+  local turn = build_turn(queue, priority, earliest.tenant, earliest.finish_time, earliest.count)
+  turn.is_exempt = true
+  return turn.entry == earliest.entry and turn -- They differ if the state hash was deleted from outside.
+end
+
+-- Return the turn that a fetch serves, or nil. That is the first of these:
+--   the turn for a lagging subqueue, which names that as `subqueue`
+--   the turn for an exempt job, which has `is_exempt`
+--   the turn from peek()
+function fair_share.take_turn(queue, priority)
+  local turn, passed_over = fair_share.peek(queue, priority)
+  if not turn then
+    return nil
+  end
+  return turn.lagging and take_lagging_turn(queue, priority, turn.lagging)
+    or passed_over and turn.share_by_time and find_exempt_turn(turn, passed_over)
+    or turn
 end
 
 -- Return a subqueue's score in the index as a string, or false if it is not listed.
@@ -395,6 +468,10 @@ end
 -- With `resume`, a tenant that remove() has set aside gets its old turn back. The wait earns it no extra turns.
 function fair_share.activate(queue, priority, tenant, resume)
   local state = get_state(queue, priority, tenant)
+  if state.virtual_time > MAX_TIME then
+    require('rebase').run(queue, priority, state.virtual_time, fair_share.adjust)
+    state = get_state(queue, priority, tenant)
+  end
   if state.entry then -- The index was deleted from outside.
     call('ZADD', keys.subqueues(queue, priority), BUSY, tenant)
   end
@@ -440,8 +517,8 @@ local function unlist(state, has_throttled)
   end
   if call('ZREM', keys.subqueues(queue, priority), tenant) == 1 and state.share_by_time then
     -- Jobs on credit do not advance the virtual time. Without this, a stream of new tenants would starve the others.
-    local virtual_time = state.virtual_time + get_span(state, 1 / constants.VISITS_PER_TURN)
-    call('HSET', keys.state(queue), 'time:' .. priority, virtual_time)
+    state.virtual_time = state.virtual_time + get_span(state, 1 / constants.VISITS_PER_TURN)
+    call('HSET', keys.state(queue), 'time:' .. priority, state.virtual_time)
   end
 end
 
@@ -486,7 +563,12 @@ function fair_share.charge(turn, tag, is_last)
     reposition_elsewhere(turn)
     if turn.subqueue then
       call('HSET', keys.state(queue), out_of_turn_field(turn.tenant), tag)
+    elseif turn.is_exempt then
+      call('HSET', keys.state(queue), 'exempt', tag)
     end
+  end
+  if turn.virtual_time > MAX_TIME then
+    require('rebase').run(queue, turn.priority, turn.virtual_time, fair_share.adjust)
   end
   return stride
 end
@@ -514,6 +596,12 @@ local function smooth(mean, value)
   return mean and mean + (value - mean) / constants.RUN_TIME_SMOOTHING or value
 end
 
+-- Return a recent run time for _least_busy.lua: the shorter of the last two, and at most the `mean`. One long job is no
+-- trend, but it keeps the mean high for dozens of short ones.
+local function compute_recent(run_time_ms, previous_ms, mean)
+  return math.min(run_time_ms, previous_ms or constants.DEFAULT_RUN_TIME_MS, mean)
+end
+
 -- Add a finished job to the moving averages. Returns by how much its stride exceeds the estimate of its fetch.
 local function record_run_time(state, reservation)
   local times, run_time_ms = get_run_times(state), get_run_time_ms(reservation)
@@ -522,9 +610,14 @@ local function record_run_time(state, reservation)
   local delta = reservation.share_by_time and reservation.stride and stride - reservation.stride or 0
   local mean_stride, last_turn = smooth(times.mean_stride, stride), (times.last_turn or 0) + delta
   local means = { state.tenant, tenant_mean, ids.ALL_TENANTS, queue_mean, MEAN_STRIDE, mean_stride }
-  -- For _least_busy.lua. After one long job, the mean alone would stay high for dozens of short ones.
-  local recent = math.min(run_time_ms, queue_mean)
-  local fields = { constants.RECENT_FIELD, recent, constants.BORROWED_FIELD, '0', unpack(means) }
+  local by_jobs = reservation.share_by_jobs
+  local recent = compute_recent(run_time_ms, by_jobs and run_time_ms or times.last_run_time, queue_mean)
+  local fields =
+    { constants.RECENT_FIELD, recent, LAST_RUN_TIME, run_time_ms, constants.BORROWED_FIELD, '0', unpack(means) }
+  if state.tenant == ids.NO_TENANT then
+    local own = by_jobs and tenant_mean or compute_recent(run_time_ms, times.no_tenant_last_run_time, tenant_mean)
+    fields = { constants.NO_TENANT_RECENT_FIELD, own, NO_TENANT_LAST_RUN_TIME, run_time_ms, unpack(fields) }
+  end
   fair_share.save_run_times(state.queue, times.field, last_turn, unpack(fields))
   return delta
 end
@@ -537,6 +630,9 @@ function fair_share.end_job(reservation, started)
     call('HDEL', keys.state(queue), out_of_turn_field(tenant))
   end
   local state = get_state(queue, reservation.priority, tenant, reservation.weight)
+  if state.exempt_tag == reservation.tag then
+    call('HDEL', keys.state(queue), 'exempt')
+  end
   local is_timed = started and (reservation.share_by_time or reservation.is_timed)
   reposition(state, is_timed and record_run_time(state, reservation) or 0)
   reposition_elsewhere(state)
@@ -560,7 +656,10 @@ function fair_share.compete(reservation, turn)
   if turn.tenant == own.tenant then
     return false, call('ZCOUNT', keys.subqueues(own.queue, own.priority), '-inf', '(inf') > 1
   elseif fair_share.is_passed_over(own.count / own.weight, (turn.count + 1) / turn.weight) then
-    return true
+    local stays_exempt = own.exempt_tag == reservation.tag
+      and own.finish_time < turn.finish_time
+      and running.count_queue(own.queue) - 1 >= constants.MIN_RUNNING_FOR_EXEMPTION
+    return not stays_exempt, true
   elseif fair_share.is_passed_over(turn.count / turn.weight, (own.count + 1) / own.weight) then
     return false, false
   end

@@ -9,6 +9,7 @@
 --   costs          for limits with a cost: the units that the start has used up
 --   unique         a feature's claim on the job; see _hooks.lua
 --   share_by_time  true if the tenant is charged for the job's run time
+--   share_by_jobs  true if the queue has tenants, and charges the same for every job
 --   is_timed, is_borrowed   see _least_busy.lua
 --   met_empty      see _selection.lua
 --   fencing_token  set if the queue has a single active consumer

@@ -16,6 +16,8 @@ local wait_lists = {}
 
 -- Larger than any position, so that a wait list is ordered by priority first.
 local PRIORITY_SCALE = 1e14
+-- A virtual time begins again from 0 when it reaches this, after about a billion jobs.
+local PERIOD = 1e13
 -- The virtual time that one job costs at weight 1, and at most.
 local DEFAULT_STEP, MAX_STEP = 10080, 1e7
 -- How many waiters with running jobs are compared for one free place.
@@ -24,7 +26,7 @@ local MAX_COMPARED = 64
 -- may not get a slot for hours, and must not keep the limit from the others.
 local UNBLOCK_DELAY_MS = 100
 -- A cost counts as one job for each STEP_MS that it takes to accrue, up to an hour. The virtual time thus grows at the
--- same pace whatever the unit, and stays far below PRIORITY_SCALE.
+-- same pace whatever the unit.
 local STEP_MS, MAX_STEPS = 100, 36000
 -- See give_head_start().
 local MAX_HEAD_START_MS = 1000
@@ -68,13 +70,39 @@ end
 
 -- Return a throttled subqueue's virtual finish time on the wait list of its task limit, or nil if none is stored.
 local function get_position(queue, priority, subqueue)
-  return tonumber(call('HGET', keys.state(queue), position_field(priority, subqueue)))
+  local position = tonumber(call('HGET', keys.state(queue), position_field(priority, subqueue)))
+  if position and position > PERIOD / 2 then
+    -- If the subqueue was unblocked when the time began again, wrap_time() has not seen it.
+    local _, limit_id = ids.parse_subqueue(subqueue)
+    return position - PERIOD * math.floor((position - get_time(limit_id, priority)) / PERIOD + 0.5)
+  end
+  return position
 end
 
 -- Store a throttled subqueue's position, and put it there on its task limit's wait list.
 local function set_position(limit_id, queue, priority, subqueue, position)
   call('HSET', keys.state(queue), position_field(priority, subqueue), position)
   wait_lists.add(limit_id, queue, priority, subqueue, position)
+end
+
+-- If a task limit's virtual time in a priority has reached PERIOD, set it back, together with all its waiters.
+-- Otherwise they would in the end sort behind those of the next priority.
+local function wrap_time(limit_id, priority, virtual_time)
+  if virtual_time < PERIOD then
+    return
+  end
+  local shift = virtual_time - virtual_time % PERIOD
+  set_field(limit_id, 'time:' .. priority, virtual_time - shift)
+  for _, queue in ipairs(call('SMEMBERS', keys.blocked_queues(limit_id))) do
+    local scores = call('ZRANGE', keys.wait_list(queue, limit_id), '0', '-1', 'WITHSCORES')
+    for i = 1, #scores, 2 do
+      local own_priority, subqueue = ids.parse_waiter(scores[i])
+      if tonumber(own_priority) == tonumber(priority) then
+        local position = scores[i + 1] - priority * PRIORITY_SCALE
+        set_position(limit_id, queue, priority, subqueue, math.max(-PERIOD, position - shift))
+      end
+    end
+  end
 end
 
 -- Put a throttled subqueue on its task limit's wait list, one stride after the list's virtual time, or after its
@@ -101,19 +129,20 @@ function wait_lists.put_back(queue, priority, subqueue)
   wait_lists.add(limit_id, queue, priority, subqueue, get_position(queue, priority, subqueue) or 0)
 end
 
--- Advance the virtual time of a task limit's wait list to the position of the throttled subqueue just served. The time
--- never goes back.
+-- Advance the virtual time of a task limit's wait list to the position of the throttled subqueue just served, if that
+-- is later.
 function wait_lists.advance_time(queue, priority, subqueue)
   local _, limit_id = ids.parse_subqueue(subqueue)
   local position = math.floor(get_position(queue, priority, subqueue) or 0)
   if position > get_time(limit_id, priority) then
     set_field(limit_id, 'time:' .. priority, position)
+    wrap_time(limit_id, priority, position)
   end
 end
 
 -- Advance a task limit's virtual time for a job that has not waited. A waiter may be off the list for the moment.
 function wait_lists.count_start(limit_id, priority)
-  call('HINCRBY', keys.limit(limit_id), 'time:' .. priority, DEFAULT_STEP)
+  wrap_time(limit_id, priority, call('HINCRBY', keys.limit(limit_id), 'time:' .. priority, DEFAULT_STEP))
 end
 
 -- Move the latest position of a throttled subqueue's tenant back by the virtual time of some jobs, or forward if that
