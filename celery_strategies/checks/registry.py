@@ -41,6 +41,8 @@ class Finding:
     is_error: bool = True
     #: The ``queue``, ``tenant`` or ``task`` that it is about, and the options of the remedy.
     target: Mapping[str, str | None] = field(default_factory=dict, hash=False)
+    #: The lines of configuration to which the hint refers.
+    config: tuple[str, ...] = ()
 
     @classmethod
     def warning(cls, check: Kind, message: str, hint: str, **target: str | None) -> Finding:

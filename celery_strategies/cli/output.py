@@ -127,3 +127,5 @@ def print_findings(findings: list[Finding]) -> None:
     for each in findings:
         print_line(f"{'ERROR' if each.is_error else 'WARN '} {each.check}: {each.message}")
         print_line(f"      -> {format_command(each.hint, get_app_option())}")
+        for line in each.config:
+            print_line(f"         {line}")

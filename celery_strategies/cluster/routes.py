@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
-from typing import Any
 
 from celery import Celery, Task
 
@@ -12,21 +10,8 @@ from celery_strategies.broker.models import LimitId
 from celery_strategies.cluster.partitions import PartitionMap
 from celery_strategies.errors import ImproperlyConfigured, UniqueKeyError
 from celery_strategies.publishing.limits import get_limit_names, get_rate_limit
+from celery_strategies.publishing.routes import get_task_queue
 from celery_strategies.settings import LimitRule, LimitSettings
-
-
-def get_task_queue(task: Task) -> str:
-    """Return the queue of a call without arguments and options: the task's own, that of its route, or the default."""
-    app: Any = task.app
-    # An event bus publishes a handler's jobs to the queue of its subscription.
-    subscription = getattr(task, "subscription", None)
-    queue = getattr(subscription, "queue", None) or getattr(task, "queue", None)
-    if not queue:
-        with suppress(Exception):  # A router may need the arguments.
-            # Not route(), which would add the queue to those that a worker consumes.
-            route = app.amqp.router.lookup_route(task.name, (), {}, {}, task)
-            queue = route if isinstance(route, str) else (route or {}).get("queue")
-    return getattr(queue, "name", queue) or app.conf.task_default_queue
 
 
 def get_task_partitions(task: Task, partition_map: PartitionMap) -> tuple[str, ...]:

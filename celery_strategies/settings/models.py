@@ -94,9 +94,9 @@ class LimitRule(NamedTuple):
 #: The kinds of findings that can be silenced.
 CheckName = Literal[
     "back-off", "compatibility", "connections", "consumer class", "consumers", "crowding", "custom strategy",
-    "dead worker", "disk", "event loop", "eviction", "failed jobs", "fair share", "keys", "limits", "memory",
-    "order", "partitions", "paused", "persistence", "polling", "priorities", "queue expiry", "quota", "replica",
-    "retries", "server", "signals", "starvation", "stock workers", "stopped", "tasks", "versions",
+    "dead worker", "disk", "event loop", "eviction", "failed jobs", "fair share", "keys", "limits", "long tasks",
+    "memory", "order", "partitions", "paused", "persistence", "polling", "priorities", "queue expiry", "quota",
+    "replica", "retries", "server", "signals", "starvation", "stock workers", "stopped", "tasks", "versions",
 ]  # fmt: skip
 
 

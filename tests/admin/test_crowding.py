@@ -83,6 +83,7 @@ def test_doctor_names_a_tenant_without_a_backlog_and_who_suffers(fleet, clock, c
         "hint": "celery strategies limit --queue jobs --tenant acme --to 50%",
         "is_error": False,
         "target": {"queue": "jobs", "tenant": "acme", "to": "50%"},
+        "config": [],
     } in json.loads(command("doctor --json"))
 
 

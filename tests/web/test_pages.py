@@ -20,6 +20,7 @@ from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
 from celery_strategies.web import cache, columns
 from celery_strategies.web.views import jobs
+from tests.admin.test_long_tasks import CLICKS, EXPORTS, record  # noqa: F401
 from tests.support.waiting import wait_until
 
 
@@ -193,6 +194,12 @@ def test_pages_share_what_they_read_and_nothing_runs_between_them(
     assert "acme" in client.http.get("/tenants").text
     clock.advance(60)
     assert "acme" not in client.http.get("/tenants").text
+
+
+def test_the_overview_shows_the_configuration_for_long_tasks(client, record):  # noqa: F811
+    record(**{"<b>export": EXPORTS}, click=CLICKS)
+    assert "click (0.2 s) waited behind <b>export (2 min) in jobs" in client.read()
+    assert 'task_routes = {"<b>export": {"queue": "long"}} strategies_limits =' in client.read()
 
 
 def test_the_overview_shows_what_doctor_finds(app, start_redis, build_client, command):
