@@ -1,4 +1,4 @@
-"""The reference deployment: an app with three queues, 200 tenants on three plans, and a shared quota of tokens.
+"""The reference deployment: an app with four queues, 200 tenants on three plans, and a shared quota of tokens.
 
 ``load.py`` has its traffic and its workers. With ``STOCK_CELERY`` in the environment, the same tasks run without the
 package, and ``stock.py`` enforces the plans and the quota. Jobs sleep instead of working.
@@ -10,7 +10,7 @@ import time
 from celery import Celery
 from redis import Redis
 
-QUEUES = ("interactive", "ai", "bulk")
+QUEUES = ("interactive", "ai", "bulk", "long")
 #: The weight of each plan, and how many jobs it may run at once.
 PLANS = {"free": (1, 2), "team": (2, 4), "enterprise": (4, 9)}
 HEAVY = {"Acme": "enterprise", "Bolt": "team", "Coil": "enterprise"}
@@ -29,6 +29,11 @@ app = Celery("saas", broker=os.environ.get("CLUSTER_URL", url), backend=url)
 app.conf.update(
     task_acks_late=True, task_default_queue="bulk", task_ignore_result=True, result_expires=600
 )
+app.conf.task_routes = {
+    "saas.send_email": {"queue": "interactive"},
+    "saas.summarize": {"queue": "ai"},
+    "saas.export": {"queue": "long"},
+}
 
 if "STOCK_CELERY" in os.environ:
     from stock import build_task_class
@@ -46,6 +51,8 @@ else:
         return Tenant(customer, *PLANS[CUSTOMERS[customer]]) if customer else None
 
     setup(app, tenant=get_tenant)
+    # However many customers export at once, a quarter of the slots stays free for the short tasks.
+    app.conf.strategies_limits = {"queues": {"long": {"to": "75%"}}}
     # For the dashboard: list finished jobs, and accept that the example's Redis keeps nothing on disk.
     app.conf.update(strategies_keep_succeeded=200, strategies_silenced_checks=["persistence"])
     use_quota = limit(
@@ -62,7 +69,7 @@ def simulate_work(name: str, seconds: float) -> None:
     redis.hset(ENDED, name, time.time())
 
 
-@app.task(queue="interactive")
+@app.task
 def send_email(customer: str, name: str, seconds: float, address: str = "ann@example.com") -> None:
     """Send an email."""
     if "@" not in address:
@@ -70,7 +77,7 @@ def send_email(customer: str, name: str, seconds: float, address: str = "ann@exa
     simulate_work(name, seconds)
 
 
-@app.task(queue="ai")
+@app.task
 @use_quota
 def summarize(customer: str, name: str, seconds: float, *, tokens: int) -> None:
     """Call a language model, whose quota all customers share."""
