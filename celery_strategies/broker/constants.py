@@ -94,6 +94,8 @@ CREDIT_JOBS = 16
 #: When sharing by time, one job may start although its tenant is passed over, if its queue already runs this many.
 #: On fewer slots, a long job would take too much from the other tenants.
 MIN_RUNNING_FOR_EXEMPTION = 3
+#: The field of a queue's state hash with the delivery tag of that job.
+EXEMPT_FIELD = "exempt"
 #: The first job of a tenant that returns is expected to take at most this many times the queue's mean.
 MAX_FIRST_ESTIMATE = 4
 #: The tenants with a backlog get a turn at least once for this many tenants that come and go on their credit.

@@ -149,6 +149,7 @@ class FairQueue(Generic[Job]):
         """Remove the next job, and count it as running. The queue must not be empty."""
         tenant = usual = self._select()
         if self._by_time and self.running >= MIN_RUNNING_FOR_EXEMPTION and not self._has_exempt_job:
+            # Redis compares only MAX_CANDIDATES more loads, which takes over a hundred slots or many weights to matter.
             tenant = min([usual, *self._get_busy_candidates()], key=lambda state: state.finish_time)
             self._has_exempt_job = tenant is not usual
         if not self._busy.pop(tenant.name, None):

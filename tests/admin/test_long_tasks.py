@@ -13,6 +13,7 @@ from celery_strategies.broker.models import QueueOptions
 from celery_strategies.settings import LimitRule, read_settings
 from celery_strategies.stats.models import Stats, Usage, UsageByTenant
 from tests.support.usage import report_usage
+from tests.support.waiting import wait_until
 
 EXPORTS = {"count": 8, "run_time": 120, "wait": 60}
 CLICKS = {"count": 40, "run_time": 0.2, "wait": 50}
@@ -49,13 +50,19 @@ def find(app: Celery):
 def test_doctor_names_the_tasks_and_prints_the_configuration(record, command):
     record(export=EXPORTS, backup={**EXPORTS, "run_time": 40}, click=CLICKS)
     assert (
-        "WARN  long tasks: click (0.2 s) waited behind export (2 min), backup (40.0 s) in jobs: "
-        "at least 40 short jobs waited over 2 s in the last few minutes\n"
-        "      -> add long to the workers' -Q, and merge these lines into your configuration\n"
-        '         task_routes = {"export": {"queue": "long"}, "backup": {"queue": "long"}}\n'
-        '         strategies_limits = {"queues": {"long": {"to": "75%"}}}\n'
+        "WARN  long tasks: at least 40 short jobs waited over 5 s in jobs in the last few minutes. "
+        "Long tasks: export (runs 2 min), backup (runs 40.0 s). Short tasks: click\n"
+        "      -> start the workers with -Q jobs,long, then merge these settings into your app's\n"
+        '         app.conf.task_routes = {"export": {"queue": "long"}, "backup": {"queue": "long"}}\n'
+        '         app.conf.strategies_limits = {"queues": {"long": {"to": "75%"}}}\n'
     ) in command("doctor")
     assert any(len(finding["config"]) == 2 for finding in json.loads(command("doctor --json")))
+
+
+def test_small_exports_do_not_hide_large_ones(app, record):
+    record(export={"count": 12, "run_time": 0.1, "wait": 0})
+    record(export={"count": 4, "run_time": 7, "wait": 0}, click=CLICKS)
+    assert "Long tasks: export" in find(app)[0].message
 
 
 def test_a_wait_at_night_is_reported_for_a_day(app, record, clock):
@@ -63,7 +70,7 @@ def test_a_wait_at_night_is_reported_for_a_day(app, record, clock):
     clock.advance(9 * 3600)
     record(click={**CLICKS, "count": 9000, "wait": 0})
     [finding] = find(app)
-    assert "40 short jobs waited over 2 s in the hour from" in finding.message
+    assert "40 short jobs waited over 30 s in jobs in the hour from" in finding.message
     clock.advance(17 * 3600)
     assert not find(app)
 
@@ -74,7 +81,8 @@ def test_a_wait_at_night_is_reported_for_a_day(app, record, clock):
         pytest.param({"count": 100}, {"wait": 0.1}, id="only the long jobs wait"),
         pytest.param({}, {"count": 4}, id="hardly any jobs wait"),
         pytest.param({}, {"count": 9000}, id="the short jobs wait for each other"),
-        pytest.param({"count": 1}, {}, id="one long job cannot fill the slots"),
+        pytest.param({"count": 3}, {}, id="too few long jobs to fill the slots"),
+        pytest.param({}, {"wait": 3}, id="waits much shorter than a long job"),
         pytest.param({}, {"run_time": 20}, id="similar run times"),
         pytest.param({"run_time": 1}, {"run_time": 0.01}, id="no task is long"),
         pytest.param({"yielded": 3}, {}, id="the long jobs yield"),
@@ -136,6 +144,37 @@ def test_a_tasks_own_queue_is_pointed_out_and_a_limit_is_not_repeated(app, recor
     app.task(name="export", queue="jobs", shared=False)(do_nothing)
     record(export=EXPORTS, click=CLICKS)
     assert find(app)[0].config == (
-        'task_routes = {"export": {"queue": "long"}}',
+        'app.conf.task_routes = {"export": {"queue": "long"}}',
         "# Remove queue= from the decorator of export, since it overrides the route.",
     )
+
+
+@pytest.mark.parametrize("cure", [None, "a limit by command", "its own worker"])
+def test_a_route_ends_the_finding_if_its_queue_cannot_fill_the_slots(
+    app, record, fake_worker, command, cure
+):
+    app.conf.task_routes = {"late": {"queue": "exports"}}
+    fake_worker("web2", "exports" if cure == "its own worker" else "jobs exports", 4)
+    if cure == "a limit by command":
+        command("limit --queue exports --to 75%")
+    record(late=EXPORTS, click=CLICKS)
+    assert bool(find(app)) == (cure is None)
+
+
+def test_short_jobs_start_beside_long_ones_once_the_lines_are_added(app, start_worker, send, log):
+    app.conf.imports = ["celery_strategies"]  # Records when a job is published.
+    app.conf.strategies_fair_share = True
+    worker = start_worker(slots=2)
+    send("export export", "jobs", "late", 5)
+    log.wait(2)
+    send("click " * 10)
+    [finding] = wait_until(lambda: find(app))
+    worker.process.terminate()
+    worker.process.wait(30)
+    exec("\n".join(finding.config), {"app": app})
+    start_worker("jobs,long", slots=2)
+    for tenant in ("acme", "bolt"):
+        app.tasks["late"].apply_async([tenant, 600], headers={"fair_key": tenant})
+    log.wait(15)
+    send("click " * 5)
+    assert log.wait(20)[14:] == ["acme", *["click"] * 5]

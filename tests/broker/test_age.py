@@ -67,7 +67,7 @@ def test_an_old_queue_starts_the_same_jobs_as_a_young_one(fleet, clock, by_time,
     assert float(fleet.client.hget(KEYS.state("jobs"), "time:0")) < 2**51
 
 
-@pytest.mark.parametrize("age", [10**13 - 50_000, 10**14 - 70_000, 3 * 10**14])
+@pytest.mark.parametrize("age", [2 * 10**13 - 50_000, 10**14 - 70_000, 3 * 10**14])
 def test_an_old_limit_serves_the_same_tenants_and_priorities_as_a_young_one(fleet, clock, age):
     limit = TaskLimit("api", LimitRule(interval_ms=1000, burst=2))
     key = KEYS.limit(LimitId.for_task(limit.name))
@@ -90,4 +90,17 @@ def test_an_old_limit_serves_the_same_tenants_and_priorities_as_a_young_one(flee
     young = run(0)
     assert young.endswith("xxx")
     assert run(age) == young
-    assert int(fleet.client.hget(key, "time:0")) < 10**6
+    assert int(fleet.client.hget(key, "time:0")) < 10**13 + 10**6
+
+
+def test_an_old_limit_whose_state_has_expired_keeps_sharing(fleet, clock):
+    start_over(fleet, clock, by_time=False)
+    limit = TaskLimit("api", LimitRule(1))
+    key = KEYS.limit(LimitId.for_task(limit.name))
+    fleet.client.hset(key, "time:0", 18 * 10**12)
+    fleet.publish("a*9 b*9 c*9")
+    slot = fleet.slot()
+    assert slot.start(limit)
+    assert not fleet.slot().start(limit)
+    fleet.client.hdel(key, "time:0")
+    assert sorted(slot.start(limit)[0] for _ in range(9)) == sorted("abc" * 3)

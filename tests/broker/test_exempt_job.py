@@ -52,6 +52,13 @@ def test_no_job_is_exempt_on_few_slots_or_when_sharing_by_jobs(fleet, clock, cou
     assert turn_over(slots, clock, 0.1, 30) == "c" * 30
 
 
+def test_the_price_is_that_a_further_export_can_take_the_last_slot(fleet, clock):
+    """Running exports are charged only when they end. ``docs/limitations.md`` has this case."""
+    slots = start_crowd(fleet, clock, "exporter*3", slots=1)
+    fleet.publish("exporter*1")
+    assert "e" in turn_over(slots, clock, 0.1, 5)
+
+
 def test_a_tenant_is_charged_for_its_exempt_job(fleet, clock):
     slots = start_crowd(fleet, clock)
     fleet.publish("quiet*5")

@@ -836,7 +836,8 @@ class CrowdRun(RandomRun):
         keys, execute = self.store.keys, self.store.connection.execute
         field = f"time:{self.random.choice(self.priorities)}"
         times = {
-            keys.limit(LimitId.for_task(limit.name)): 10**13 - 20_000 for limit in self.tasks[-1]
+            keys.limit(LimitId.for_task(limit.name)): 2 * 10**13 - 20_000
+            for limit in self.tasks[-1]
         }
         for key, virtual_time in {keys.state("q0"): 2**52, **times}.items():
             if execute("HEXISTS", key, field):

@@ -251,7 +251,7 @@ def test_a_tenant_that_holds_more_than_its_share_starts_no_job(rival):
     [("time", 3, 0.01), ("jobs", 3, 0.01), ("time", 1, 0.01), ("time", 3, 4)],
 )
 def test_one_job_at_a_time_is_exempt_from_its_tenants_share(sharing, running, run_time):
-    history = Builder(sharing=sharing).publish("a", tenant="minnow").run("a", 1.4, 1.41)
+    history = Builder(sharing=sharing).publish("a", tenant="minnow").run("a", 5, 5.01)
     for number in range(running):
         history.publish(f"long{number}", tenant="whale").run(f"long{number}", 0.01, 9, "w2")
     for number in range(1, 5):

@@ -173,7 +173,9 @@ MUTATIONS = {
         "broker/lua/fair_share/_fair_share.lua", "< constants.MIN_RUNNING_FOR_EXEMPTION", "< 0"
     ),
     "exempt-when-sharing-by-jobs": Mutation(
-        "broker/lua/fair_share/_fair_share.lua", "passed_over and turn.share_by_time", "passed_over"
+        "broker/lua/fair_share/_fair_share.lua",
+        "passed_over_from and turn.share_by_time",
+        "passed_over_from",
     ),
     "ended-job-keeps-its-load": Mutation(
         "broker/lua/limits/_limits.lua", "fair_share.update_load(queue, tenant)"

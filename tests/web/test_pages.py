@@ -198,8 +198,11 @@ def test_pages_share_what_they_read_and_nothing_runs_between_them(
 
 def test_the_overview_shows_the_configuration_for_long_tasks(client, record):  # noqa: F811
     record(**{"<b>export": EXPORTS}, click=CLICKS)
-    assert "click (0.2 s) waited behind <b>export (2 min) in jobs" in client.read()
-    assert 'task_routes = {"<b>export": {"queue": "long"}} strategies_limits =' in client.read()
+    assert "Long tasks: <b>export (runs 2 min). Short tasks: click" in client.read()
+    assert (
+        'task_routes = {"<b>export": {"queue": "long"}} app.conf.strategies_limits ='
+        in client.read()
+    )
 
 
 def test_the_overview_shows_what_doctor_finds(app, start_redis, build_client, command):

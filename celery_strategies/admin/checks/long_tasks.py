@@ -15,6 +15,7 @@ from celery import Celery
 
 from celery_strategies.admin.formatting import format_duration, format_names, format_time
 from celery_strategies.admin.snapshot import Queue, Snapshot
+from celery_strategies.broker.constants import BROADCAST_PREFIX, DIRECT_QUEUE_SUFFIX
 from celery_strategies.broker.models.stats import BOUNDS
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.partitions import PartitionStore
@@ -30,10 +31,10 @@ SHORT_FRACTION = 0.1
 MIN_LONG, ALWAYS_LONG = 2, 30
 #: At least this many short jobs must have waited for more than this many seconds.
 MIN_DELAYED, MIN_WAIT = 5, 2
-#: The long tasks must have used this part of the slot time, and have had enough jobs to fill this part of the slots.
+#: The long tasks must have used more than this part of the slot time.
 MIN_SHARE = 0.5
 #: The queue and the limit that the finding suggests.
-LONG_QUEUE, LONG_QUEUE_LIMIT = "long", "75%"
+LONG_QUEUE, LONG_QUEUE_PERCENT = "long", 75
 
 
 class Mix(NamedTuple):
@@ -56,8 +57,9 @@ def check_long_tasks(
             _, hours = get_usage(
                 store.partitions.get(partition or None), queue.name, part.now, MAX_PERIOD
             )
+            harmless = _find_harmless_queues(settings, part, queue)
             for usage in (queue.usage, *reversed(hours)):
-                if finding := _check_period(app, settings, queue, usage):
+                if finding := _check_period(app, settings, queue, usage, harmless):
                     reported.add(queue.name)
                     yield finding
                     break
@@ -73,43 +75,63 @@ def _could_benefit(queue: Queue) -> bool:
     return len(queue.usage_counters.tasks) > 1 and longest >= MIN_LONG
 
 
+def _find_harmless_queues(settings: Settings, snapshot: Snapshot, queue: Queue) -> set[str]:
+    """Return the other queues whose jobs cannot fill a queue's slots, since they have a limit or their own workers."""
+    names = set(settings.limits.queues)
+    for other in snapshot.queues.values():
+        is_apart = other.consumers and not any(
+            queue.name in worker.queues for worker in other.consumers
+        )
+        if is_apart or other.limit.concurrency is not None:
+            names.add(other.name)
+    return names - {queue.name}
+
+
+def _get_run_time(stats: Stats) -> float:
+    """Return how long a task's jobs can take. The mean alone would hide a few large exports among many small ones."""
+    return max(stats.mean_runtime or 0, stats.p95_runtime or 0)
+
+
 def _split_tasks(tasks: Mapping[str, Stats]) -> Mix:
-    """Sort tasks into short and long ones by their mean run times. One that yields its slot is neither."""
+    """Sort tasks into short and long ones. One that yields its slot is neither."""
     mix = Mix({}, {})
     boundary = None
     for name, stats in sorted(tasks.items(), key=lambda item: -item[1].runtimes.total):
-        mean = stats.mean_runtime
-        if mean is None or stats.yielded or name == OTHER_TASKS:
+        run_time = _get_run_time(stats)
+        if not stats.runtimes.buckets or stats.yielded or name == OTHER_TASKS:
             continue
-        boundary = boundary or min(ALWAYS_LONG, SHORT_FRACTION * mean)
-        if mean < boundary:
+        boundary = boundary or min(ALWAYS_LONG, SHORT_FRACTION * run_time)
+        if run_time < boundary:
             mix.short[name] = stats
-        elif mean >= MIN_LONG:
+        elif run_time >= MIN_LONG:
             mix.long[name] = stats
     return mix
 
 
 def _check_period(
-    app: Celery, settings: Settings, queue: Queue, usage: UsageByTenant
+    app: Celery, settings: Settings, queue: Queue, usage: UsageByTenant, harmless: set[str]
 ) -> Finding | None:
     """Return the finding for a queue's usage in one period, if there is one."""
     short, long = _split_tasks(usage.tasks)
     for name in usage.tasks.keys() & app.tasks.keys():
         if has_limits(app.tasks[name], settings.limits):
             short.pop(name, None)  # It may have waited for its limit.
-        destination = get_task_queue(app.tasks[name])
-        if destination != queue.name and destination in settings.limits.queues:
+        if get_task_queue(app.tasks[name]) in harmless:
             long.pop(name, None)  # It has been moved since.
     of_long = Stats.add_up(long.values())
     other_starts = max(0, usage.total.starts - Stats.add_up(short.values()).attempts)
+    slots = sum(worker.slots for worker in queue.consumers)
+    # While long jobs fill all slots, one ends about this often. Much shorter waits have other causes.
+    turnover = (of_long.mean_runtime or 0) / max(1, slots)
+    min_wait = max(bound for bound in BOUNDS if bound <= max(MIN_WAIT, turnover / 4))
     waits = usage.total.waits.buckets
     delayed = (
-        sum(count for index, count in waits.items() if BOUNDS[index] > MIN_WAIT) - other_starts
+        sum(count for index, count in waits.items() if BOUNDS[index] > min_wait) - other_starts
     )
-    slots = sum(worker.slots for worker in queue.consumers)
     if (
         delayed < MIN_DELAYED
-        or max(other_starts, of_long.attempts) < MIN_SHARE * slots
+        # The suggested limit would not have held back so few jobs.
+        or max(other_starts, of_long.attempts) <= slots * LONG_QUEUE_PERCENT // 100
         or of_long.runtimes.total <= MIN_SHARE * Stats.add_up(usage.tasks.values()).runtimes.total
     ):
         return None
@@ -119,19 +141,27 @@ def _check_period(
         else f"in the hour from {format_time(usage.start)}"
     )
     message = (
-        f"{_describe(short)} waited behind {_describe(long)} in {queue.name}: "
-        f"at least {delayed:,} short jobs waited over {MIN_WAIT} s {when}"
+        f"at least {delayed:,} short jobs waited over {min_wait:g} s in {queue.name} {when}. "
+        f"Long tasks: {_describe(long)}. Short tasks: {format_names(list(short))}"
     )
-    more_slots = ", run at least 2 slots" if slots == 1 else ""
-    hint = f"add {LONG_QUEUE} to the workers' -Q{more_slots}, and merge these lines into your configuration"
+    consumed = queue.consumers[0].queues if queue.consumers else [queue.name]
+    queues = ",".join(
+        name
+        for name in consumed
+        if name != LONG_QUEUE
+        and not name.startswith(BROADCAST_PREFIX)
+        and not name.endswith(DIRECT_QUEUE_SUFFIX)
+    )
+    more_slots = " and at least 2 slots" if slots == 1 else ""
+    hint = f"start the workers with -Q {queues},{LONG_QUEUE}{more_slots}, then merge these settings into your app's"
     config = tuple(_suggest_config(app, settings, long))
     return Finding("long tasks", message, hint, is_error=False, config=config)
 
 
 def _describe(tasks: Mapping[str, Stats]) -> str:
-    """List some tasks with their mean run times."""
+    """List some tasks with their run times."""
     return format_names(
-        [f"{name} ({format_duration(stats.mean_runtime or 0)})" for name, stats in tasks.items()]
+        [f"{name} (runs {format_duration(_get_run_time(stats))})" for name, stats in tasks.items()]
     )
 
 
@@ -140,7 +170,7 @@ def _suggest_config(app: Celery, settings: Settings, names: Collection[str]) -> 
     routes = {name: {"queue": LONG_QUEUE} for name in names}
     yield f"{_spell(app, 'task_routes')} = {json.dumps(routes)}"
     if LONG_QUEUE not in settings.limits.queues:
-        limits = {"queues": {LONG_QUEUE: {"to": LONG_QUEUE_LIMIT}}}
+        limits = {"queues": {LONG_QUEUE: {"to": f"{LONG_QUEUE_PERCENT}%"}}}
         yield f"{_spell(app, 'strategies_limits')} = {json.dumps(limits)}"
     for name in names:
         if getattr(app.tasks.get(name), "queue", None):
@@ -153,4 +183,4 @@ def _spell(app: Celery, setting: str) -> str:
         return f"{namespace.rstrip('_')}_{setting}".upper()
     if "CELERY_ROUTES" in list(app.conf):
         return f"CELERY_{setting.removeprefix('task_')}".upper()
-    return setting
+    return setting if app.loader.conf else f"app.conf.{setting}"

@@ -332,7 +332,7 @@ def get_weights(store: Store, queue: str, subqueues: Iterable[JobList]) -> dict[
 
 def get_exempt_tag(store: Store, queue: str) -> DeliveryTag | None:
     """Return the delivery tag of a queue's job that has started although its tenant was passed over."""
-    tag = store.connection.execute("HGET", store.keys.state(queue), "exempt")
+    tag = store.connection.execute("HGET", store.keys.state(queue), constants.EXEMPT_FIELD)
     return DeliveryTag.parse(tag.decode()) if tag else None
 
 

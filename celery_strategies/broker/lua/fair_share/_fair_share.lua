@@ -88,7 +88,7 @@ local function get_state(queue, priority, tenant, known_header)
     'priorities',
     'share_by_time',
     lagging,
-    'exempt'
+    constants.EXEMPT_FIELD
   )
   local override, header = tonumber(stored[3]) and stored[3], tonumber(stored[2]) and stored[2]
   return {
@@ -295,7 +295,7 @@ end
 -- Return the entry of `loads` that has the lowest finish time among those that are not passed over, or nil. `level` is
 -- as for is_passed_over(), from the tenants without an entry. Of the tenants that have the same running jobs and
 -- weight, only the first is read, because the others have later finish times.
--- Also returns the entry's finish time, and if other entries are passed over, the score from which those begin.
+-- Also returns the entry's finish time, and if entries remain that it has not compared, their lowest score.
 local function select_entry(loads, level)
   local best, best_time, lowest = nil, math.huge, '0'
   for _ = 1, constants.MAX_CANDIDATES do
@@ -310,7 +310,7 @@ local function select_entry(loads, level)
     level = math.min(level, (count + 1) / weight)
     lowest = get_score_above(count, weight)
   end
-  return best, best_time
+  return best, best_time, lowest
 end
 
 -- Return the lowest load that one of the first eligible tenants without a running job would have with one job.
@@ -336,14 +336,14 @@ function fair_share.peek(queue, priority)
   local index, loads = keys.subqueues(queue, priority), keys.loads(queue, priority)
   local found = call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'WITHSCORES', 'LIMIT', '0', '2')
   local idle = found[1] and build_turn(queue, priority, found[1], found[2], 0)
-  local entry, finish_time, passed_over = select_entry(loads, idle and 1 / idle.weight or math.huge)
+  local entry, finish_time, passed_over_from = select_entry(loads, idle and 1 / idle.weight or math.huge)
   if found[3] and finish_time < idle.finish_time then
     -- The entry outweighs the first tenant without a running job, but maybe not a later one. This does not happen at
     -- equal weights.
-    entry, finish_time, passed_over = select_entry(loads, get_idle_level(queue, priority))
+    entry, finish_time, passed_over_from = select_entry(loads, get_idle_level(queue, priority))
   end
   if idle and idle.finish_time <= finish_time then
-    return idle, passed_over
+    return idle, passed_over_from
   elseif not entry then
     return build_turn(queue, priority, first, 0, 0) -- `loads` was deleted from outside.
   end
@@ -354,7 +354,7 @@ function fair_share.peek(queue, priority)
     reposition(turn, 0)
     return fair_share.peek(queue, priority)
   end
-  return turn, passed_over
+  return turn, passed_over_from
 end
 
 -- Let an unblocked subqueue start the priority's next job, even if its tenant is passed over. A priority has at most
@@ -386,8 +386,12 @@ end
 
 -- Return the earliest turn of a tenant that was passed over, if it is before the `usual` one and may start an exempt
 -- job. The arguments are the results of peek().
-local function find_exempt_turn(usual, lowest)
+local function find_exempt_turn(usual, passed_over_from)
   local queue, priority = usual.queue, usual.priority
+  if running.count_queue(queue) < constants.MIN_RUNNING_FOR_EXEMPTION then
+    return nil
+  end
+  local lowest = passed_over_from
   local earliest = { finish_time = usual.finish_time }
   for _ = 1, constants.MAX_CANDIDATES do
     local entry = call('ZRANGEBYSCORE', keys.loads(queue, priority), lowest, '+inf', 'LIMIT', '0', '1')[1]
@@ -400,9 +404,7 @@ local function find_exempt_turn(usual, lowest)
     end
     lowest = get_score_above(count, weight)
   end
-  if not earliest.entry or running.count_queue(queue) < constants.MIN_RUNNING_FOR_EXEMPTION then
-    return nil
-  elseif usual.exempt_tag and reservations.find(usual.exempt_tag) then
+  if not earliest.entry or usual.exempt_tag and reservations.find(usual.exempt_tag) then
     return nil
   end
   local turn = build_turn(queue, priority, earliest.tenant, earliest.finish_time, earliest.count)
@@ -415,12 +417,12 @@ end
 --   the turn for an exempt job, which has `is_exempt`
 --   the turn from peek()
 function fair_share.take_turn(queue, priority)
-  local turn, passed_over = fair_share.peek(queue, priority)
+  local turn, passed_over_from = fair_share.peek(queue, priority)
   if not turn then
     return nil
   end
   return turn.lagging and take_lagging_turn(queue, priority, turn.lagging)
-    or passed_over and turn.share_by_time and find_exempt_turn(turn, passed_over)
+    or passed_over_from and turn.share_by_time and find_exempt_turn(turn, passed_over_from)
     or turn
 end
 
@@ -564,7 +566,7 @@ function fair_share.charge(turn, tag, is_last)
     if turn.subqueue then
       call('HSET', keys.state(queue), out_of_turn_field(turn.tenant), tag)
     elseif turn.is_exempt then
-      call('HSET', keys.state(queue), 'exempt', tag)
+      call('HSET', keys.state(queue), constants.EXEMPT_FIELD, tag)
     end
   end
   if turn.virtual_time > MAX_TIME then
@@ -631,7 +633,7 @@ function fair_share.end_job(reservation, started)
   end
   local state = get_state(queue, reservation.priority, tenant, reservation.weight)
   if state.exempt_tag == reservation.tag then
-    call('HDEL', keys.state(queue), 'exempt')
+    call('HDEL', keys.state(queue), constants.EXEMPT_FIELD)
   end
   local is_timed = started and (reservation.share_by_time or reservation.is_timed)
   reposition(state, is_timed and record_run_time(state, reservation) or 0)

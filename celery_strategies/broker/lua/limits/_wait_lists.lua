@@ -16,7 +16,7 @@ local wait_lists = {}
 
 -- Larger than any position, so that a wait list is ordered by priority first.
 local PRIORITY_SCALE = 1e14
--- A virtual time begins again from 0 when it reaches this, after about a billion jobs.
+-- The virtual time of about a billion jobs. A time that reaches twice this is rebased: it goes back by whole periods.
 local PERIOD = 1e13
 -- The virtual time that one job costs at weight 1, and at most.
 local DEFAULT_STEP, MAX_STEP = 10080, 1e7
@@ -71,10 +71,13 @@ end
 -- Return a throttled subqueue's virtual finish time on the wait list of its task limit, or nil if none is stored.
 local function get_position(queue, priority, subqueue)
   local position = tonumber(call('HGET', keys.state(queue), position_field(priority, subqueue)))
-  if position and position > PERIOD / 2 then
-    -- If the subqueue was unblocked when the time began again, wrap_time() has not seen it.
+  if position and position > 1.5 * PERIOD then
+    -- rebase_time() misses a subqueue that is unblocked. A time below PERIOD was not rebased: its hash has expired.
     local _, limit_id = ids.parse_subqueue(subqueue)
-    return position - PERIOD * math.floor((position - get_time(limit_id, priority)) / PERIOD + 0.5)
+    local virtual_time = get_time(limit_id, priority)
+    if virtual_time >= PERIOD then
+      return position - PERIOD * math.floor((position - virtual_time) / PERIOD + 0.5)
+    end
   end
   return position
 end
@@ -85,13 +88,13 @@ local function set_position(limit_id, queue, priority, subqueue, position)
   wait_lists.add(limit_id, queue, priority, subqueue, position)
 end
 
--- If a task limit's virtual time in a priority has reached PERIOD, set it back, together with all its waiters.
+-- If a task limit's virtual time in a priority has reached two periods, set it back, together with all its waiters.
 -- Otherwise they would in the end sort behind those of the next priority.
-local function wrap_time(limit_id, priority, virtual_time)
-  if virtual_time < PERIOD then
+local function rebase_time(limit_id, priority, virtual_time)
+  if virtual_time < 2 * PERIOD then
     return
   end
-  local shift = virtual_time - virtual_time % PERIOD
+  local shift = virtual_time - virtual_time % PERIOD - PERIOD
   set_field(limit_id, 'time:' .. priority, virtual_time - shift)
   for _, queue in ipairs(call('SMEMBERS', keys.blocked_queues(limit_id))) do
     local scores = call('ZRANGE', keys.wait_list(queue, limit_id), '0', '-1', 'WITHSCORES')
@@ -99,7 +102,7 @@ local function wrap_time(limit_id, priority, virtual_time)
       local own_priority, subqueue = ids.parse_waiter(scores[i])
       if tonumber(own_priority) == tonumber(priority) then
         local position = scores[i + 1] - priority * PRIORITY_SCALE
-        set_position(limit_id, queue, priority, subqueue, math.max(-PERIOD, position - shift))
+        set_position(limit_id, queue, priority, subqueue, math.max(0, position - shift))
       end
     end
   end
@@ -136,13 +139,13 @@ function wait_lists.advance_time(queue, priority, subqueue)
   local position = math.floor(get_position(queue, priority, subqueue) or 0)
   if position > get_time(limit_id, priority) then
     set_field(limit_id, 'time:' .. priority, position)
-    wrap_time(limit_id, priority, position)
+    rebase_time(limit_id, priority, position)
   end
 end
 
 -- Advance a task limit's virtual time for a job that has not waited. A waiter may be off the list for the moment.
 function wait_lists.count_start(limit_id, priority)
-  wrap_time(limit_id, priority, call('HINCRBY', keys.limit(limit_id), 'time:' .. priority, DEFAULT_STEP))
+  rebase_time(limit_id, priority, call('HINCRBY', keys.limit(limit_id), 'time:' .. priority, DEFAULT_STEP))
 end
 
 -- Move the latest position of a throttled subqueue's tenant back by the virtual time of some jobs, or forward if that
