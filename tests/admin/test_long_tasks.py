@@ -169,9 +169,10 @@ def test_short_jobs_start_beside_long_ones_once_the_lines_are_added(app, start_w
     log.wait(2)
     send("click " * 10)
     [finding] = wait_until(lambda: find(app))
-    worker.process.terminate()
-    worker.process.wait(30)
+    worker.end()
     exec("\n".join(finding.config), {"app": app})
+    app.amqp.flush_routes()  # As a restart of the producer would.
+    app.amqp.router = app.amqp.Router()
     start_worker("jobs,long", slots=2)
     for tenant in ("acme", "bolt"):
         app.tasks["late"].apply_async([tenant, 600], headers={"fair_key": tenant})
