@@ -174,8 +174,8 @@ MUTATIONS = {
     ),
     "exempt-when-sharing-by-jobs": Mutation(
         "broker/lua/fair_share/_fair_share.lua",
-        "passed_over_from and turn.share_by_time",
-        "passed_over_from",
+        "passed_over and turn.share_by_time",
+        "passed_over",
     ),
     "ended-job-keeps-its-load": Mutation(
         "broker/lua/limits/_limits.lua", "fair_share.update_load(queue, tenant)"

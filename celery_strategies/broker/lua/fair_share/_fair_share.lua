@@ -287,30 +287,32 @@ local function build_turn(queue, priority, tenant, finish_time, count)
   return turn
 end
 
--- Return a score just above that of the entries of `loads` with some running jobs and a weight, which are strings.
-local function get_score_above(count, weight)
-  return '' .. get_load_score(tonumber(count), tonumber(weight)) * (1 + constants.LOAD_SKEW / 2)
+-- Return the first entry of `loads` with a higher load than some running jobs and a weight, which are strings.
+local function get_entry_above(loads, count, weight)
+  local lowest = weight == '1' and '(' .. count
+    or '' .. get_load_score(tonumber(count), tonumber(weight)) * (1 + constants.LOAD_SKEW / 2)
+  return call('ZRANGEBYSCORE', loads, lowest, '+inf', 'LIMIT', '0', '1')[1]
 end
 
 -- Return the entry of `loads` that has the lowest finish time among those that are not passed over, or nil. `level` is
 -- as for is_passed_over(), from the tenants without an entry. Of the tenants that have the same running jobs and
 -- weight, only the first is read, because the others have later finish times.
--- Also returns the entry's finish time, and if entries remain that it has not compared, their lowest score.
+-- Also returns the entry's finish time, and the first entry that is passed over, if any.
 local function select_entry(loads, level)
-  local best, best_time, lowest = nil, math.huge, '0'
+  local best, best_time = nil, math.huge
+  local entry = call('ZRANGE', loads, '0', '0')[1]
   for _ = 1, constants.MAX_CANDIDATES do
-    local entry = call('ZRANGEBYSCORE', loads, lowest, '+inf', 'LIMIT', '0', '1')[1]
     local finish_time, count, weight = (entry or ''):match('^(%S+) (%d+) (%S+) ')
     if not entry or fair_share.is_passed_over(count / weight, level) then
-      return best, best_time, entry and lowest
+      break
     elseif tonumber(finish_time) < best_time then
       best, best_time = entry, tonumber(finish_time)
     end
     -- This does not disqualify an earlier entry, whose load is no higher than this one's.
     level = math.min(level, (count + 1) / weight)
-    lowest = get_score_above(count, weight)
+    entry = get_entry_above(loads, count, weight)
   end
-  return best, best_time, lowest
+  return best, best_time, entry
 end
 
 -- Return the lowest load that one of the first eligible tenants without a running job would have with one job.
@@ -327,7 +329,7 @@ local function get_idle_level(queue, priority)
 end
 
 -- Return the turn of the tenant that goes next in a priority (see build_turn), or nil if no tenant is eligible. If
--- tenants were passed over, the second result is the score in `loads` from which they begin.
+-- tenants were passed over, the second result is the first of their entries in `loads`.
 function fair_share.peek(queue, priority)
   local first, score = get_first(queue, priority)
   if not first or score ~= BUSY then
@@ -336,14 +338,14 @@ function fair_share.peek(queue, priority)
   local index, loads = keys.subqueues(queue, priority), keys.loads(queue, priority)
   local found = call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'WITHSCORES', 'LIMIT', '0', '2')
   local idle = found[1] and build_turn(queue, priority, found[1], found[2], 0)
-  local entry, finish_time, passed_over_from = select_entry(loads, idle and 1 / idle.weight or math.huge)
+  local entry, finish_time, passed_over = select_entry(loads, idle and 1 / idle.weight or math.huge)
   if found[3] and finish_time < idle.finish_time then
     -- The entry outweighs the first tenant without a running job, but maybe not a later one. This does not happen at
     -- equal weights.
-    entry, finish_time, passed_over_from = select_entry(loads, get_idle_level(queue, priority))
+    entry, finish_time, passed_over = select_entry(loads, get_idle_level(queue, priority))
   end
   if idle and idle.finish_time <= finish_time then
-    return idle, passed_over_from
+    return idle, passed_over
   elseif not entry then
     return build_turn(queue, priority, first, 0, 0) -- `loads` was deleted from outside.
   end
@@ -354,7 +356,7 @@ function fair_share.peek(queue, priority)
     reposition(turn, 0)
     return fair_share.peek(queue, priority)
   end
-  return turn, passed_over_from
+  return turn, passed_over
 end
 
 -- Let an unblocked subqueue start the priority's next job, even if its tenant is passed over. A priority has at most
@@ -386,25 +388,22 @@ end
 
 -- Return the earliest turn of a tenant that was passed over, if it is before the `usual` one and may start an exempt
 -- job. The arguments are the results of peek().
-local function find_exempt_turn(usual, passed_over_from)
+local function find_exempt_turn(usual, entry)
   local queue, priority = usual.queue, usual.priority
-  if running.count_queue(queue) < constants.MIN_RUNNING_FOR_EXEMPTION then
-    return nil
-  end
-  local lowest = passed_over_from
-  local earliest = { finish_time = usual.finish_time }
+  local earliest = usual
   for _ = 1, constants.MAX_CANDIDATES do
-    local entry = call('ZRANGEBYSCORE', keys.loads(queue, priority), lowest, '+inf', 'LIMIT', '0', '1')[1]
-    if not entry then
-      break
-    end
     local finish_time, count, weight, tenant = entry:match('^(%S+) (%d+) (%S+) (.*)$')
     if tonumber(finish_time) < earliest.finish_time then
       earliest = { finish_time = tonumber(finish_time), count = count, tenant = tenant, entry = entry }
     end
-    lowest = get_score_above(count, weight)
+    entry = get_entry_above(keys.loads(queue, priority), count, weight)
+    if not entry then
+      break
+    end
   end
-  if not earliest.entry or usual.exempt_tag and reservations.find(usual.exempt_tag) then
+  if earliest == usual or running.count_queue(queue) < constants.MIN_RUNNING_FOR_EXEMPTION then
+    return nil
+  elseif usual.exempt_tag and reservations.find(usual.exempt_tag) then
     return nil
   end
   local turn = build_turn(queue, priority, earliest.tenant, earliest.finish_time, earliest.count)
@@ -417,12 +416,12 @@ end
 --   the turn for an exempt job, which has `is_exempt`
 --   the turn from peek()
 function fair_share.take_turn(queue, priority)
-  local turn, passed_over_from = fair_share.peek(queue, priority)
+  local turn, passed_over = fair_share.peek(queue, priority)
   if not turn then
     return nil
   end
   return turn.lagging and take_lagging_turn(queue, priority, turn.lagging)
-    or passed_over_from and turn.share_by_time and find_exempt_turn(turn, passed_over_from)
+    or passed_over and turn.share_by_time and find_exempt_turn(turn, passed_over)
     or turn
 end
 
@@ -614,8 +613,15 @@ local function record_run_time(state, reservation)
   local means = { state.tenant, tenant_mean, ids.ALL_TENANTS, queue_mean, MEAN_STRIDE, mean_stride }
   local by_jobs = reservation.share_by_jobs
   local recent = compute_recent(run_time_ms, by_jobs and run_time_ms or times.last_run_time, queue_mean)
-  local fields =
-    { constants.RECENT_FIELD, recent, LAST_RUN_TIME, run_time_ms, constants.BORROWED_FIELD, '0', unpack(means) }
+  local fields = {
+    constants.RECENT_FIELD,
+    recent,
+    LAST_RUN_TIME,
+    ('%d'):format(run_time_ms),
+    constants.BORROWED_FIELD,
+    '0',
+    unpack(means),
+  }
   if state.tenant == ids.NO_TENANT then
     local own = by_jobs and tenant_mean or compute_recent(run_time_ms, times.no_tenant_last_run_time, tenant_mean)
     fields = { constants.NO_TENANT_RECENT_FIELD, own, NO_TENANT_LAST_RUN_TIME, run_time_ms, unpack(fields) }
