@@ -37,6 +37,7 @@ SYSTEMS = {
     "plain": "celery-strategies",
     "fair": "with fair share",
     "recommended": "with setup()",
+    "history": "with setup() and a history",
     "stock-producer": "producer without the package",
     "huey": "Huey",
     "dramatiq": "Dramatiq",
@@ -44,7 +45,7 @@ SYSTEMS = {
     "potatoq": "potatoq",
 }
 OURS, PEERS = (
-    ("plain", "fair", "recommended", "stock-producer"),
+    ("plain", "fair", "recommended", "history", "stock-producer"),
     ("huey", "dramatiq", "bullmq", "potatoq"),
 )
 MAIN_SYSTEMS = ("celery", "plain", "recommended")
@@ -53,7 +54,9 @@ SCENARIOS = {
     "near-empty-1": Scenario(3, 4, MAIN_SYSTEMS, jobs=200, rate=100),
     "near-empty-15": Scenario(3, 4, MAIN_SYSTEMS, jobs=200, rate=100, queues=15),
     "large-fleet": Scenario(50, 2, ("celery", *OURS), jobs=200, rate=100, queues=5),
-    "saturated": Scenario(1, 4, (*MAIN_SYSTEMS, "fair", *PEERS), jobs=300, rounds=15, queues=5),
+    "saturated": Scenario(
+        1, 4, (*MAIN_SYSTEMS, "fair", "history", *PEERS), jobs=300, rounds=15, queues=5
+    ),
     "saturated-1": Scenario(1, 4, MAIN_SYSTEMS, jobs=300, rounds=15),
     "production": Scenario(1, 4, MAIN_SYSTEMS, jobs=200, rounds=15, production=True, queues=5),
 }

@@ -64,9 +64,13 @@ else:
         import celery_strategies
 
         assert celery_strategies.__file__.startswith(os.environ["PYTHONPATH"]), "wrong commit"
-    if LIBRARY in ("fair", "recommended"):
+    if LIBRARY in ("fair", "recommended", "history"):
         app.conf.strategies_fair_share = lambda publication: publication.argument("tenant")
-    if LIBRARY == "recommended":
+    if LIBRARY == "history":
+        app.conf.strategies_keep_succeeded = (
+            100  # Few enough that each job soon pushes out another.
+        )
+    if LIBRARY in ("recommended", "history"):
         # An earlier commit may lack the strategy.
         strategies = import_module("celery_strategies.strategies").STRATEGIES
         app.conf.strategies_strategy = "least_busy" if "least_busy" in strategies else "round_robin"

@@ -14,13 +14,15 @@ from celery_strategies.admin.models import (
     Job,
     JobFailure,
     JobPage,
+    JobRun,
     JobSelector,
+    LaterStep,
     OperationResult,
 )
 from celery_strategies.admin.removal import RemovalResult
 from celery_strategies.admin.rollback import RollbackResult
 from celery_strategies.admin.snapshot import JobState, Snapshot
-from celery_strategies.broker.models import Backlog, Retention
+from celery_strategies.broker.models import Backlog, Retention, RunOutcome
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
 from celery_strategies.broker.operations.limits import Limit
@@ -55,14 +57,17 @@ __all__ = [
     "JobFailure",
     "JobNotFoundError",
     "JobPage",
+    "JobRun",
     "JobSelector",
     "JobState",
+    "LaterStep",
     "Limit",
     "OperationResult",
     "Reason",
     "RemovalResult",
     "Retention",
     "RollbackResult",
+    "RunOutcome",
     "Snapshot",
     "Stats",
     "Target",

@@ -31,13 +31,15 @@ from celery_strategies.admin.explain import (
     explain_job,
     explain_outcome,
 )
-from celery_strategies.admin.formatting import format_pause
+from celery_strategies.admin.formatting import format_names, format_pause
 from celery_strategies.admin.jobs.cancel import Cancellation
 from celery_strategies.admin.jobs.custom_states import add_custom_states
+from celery_strategies.admin.jobs.describe import read_runs
 from celery_strategies.admin.jobs.operation import Operation, ProgressCallback
+from celery_strategies.admin.jobs.results import read_result
 from celery_strategies.admin.jobs.revokes import is_remembered
-from celery_strategies.admin.jobs.search import Search, StoreSearch
-from celery_strategies.admin.jobs.workflows import rejoin_chord
+from celery_strategies.admin.jobs.search import SHORT_ID_PATTERN, UUID_PATTERN, Search, StoreSearch
+from celery_strategies.admin.jobs.workflows import find_later_steps, rejoin_chord
 from celery_strategies.admin.messages import read_first_sent_at, rewrite_message
 from celery_strategies.admin.models import (
     CancelResult,
@@ -52,7 +54,13 @@ from celery_strategies.admin.models import (
 from celery_strategies.admin.removal import RemovalResult, remove_data
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.rollback import RollbackResult, roll_back
-from celery_strategies.admin.snapshot import UNFINISHED_STATES, UNSTARTED_STATES, JobState, Snapshot
+from celery_strategies.admin.snapshot import (
+    FINISHED_STATES,
+    UNFINISHED_STATES,
+    UNSTARTED_STATES,
+    JobState,
+    Snapshot,
+)
 from celery_strategies.admin.targets import (
     check_resumed,
     check_tenant,
@@ -202,7 +210,7 @@ class Client:
             _, intervals = get_usage(each, queue, now, period)
             for interval in intervals:
                 parts[interval.start // length].append(interval)
-        return [UsageByTenant.add_up(parts[number]) for number in sorted(parts)]
+        return [UsageByTenant.add_up_queues(parts[number]) for number in sorted(parts)]
 
     def iter_audit_log(self) -> Iterator[AuditEntry]:
         """Yield the latest 10,000 changes and 10,000 revokes, newest first."""
@@ -295,7 +303,7 @@ class Client:
         """Tell an operator why a job is not running, or from the result backend how it has ended.
 
         Args:
-            task_id: The id of the job.
+            task_id: The id of the job. Of a UUID that the broker has, the first four or more characters will do.
             queue: Search only this queue.
             tenant: Explain the job of this tenant, if several tenants use the id.
             fingerprint: Explain the job with this `Job.fingerprint`, even if it is not the newest.
@@ -303,13 +311,14 @@ class Client:
             snapshot: A recent one, which saves taking another.
 
         Raises:
-            JobNotFoundError: Neither the broker nor the result backend knows the id.
+            JobNotFoundError: Neither the broker nor the result backend knows the id, or several ids begin with it.
         """
         scope: dict[str, Any] = {"queue": queue, "tenant": tenant, "fingerprint": fingerprint}
-        selector = JobSelector(
-            ids=[task_id], **{name: value for name, value in scope.items() if value}
-        )
-        for job in self._find_jobs(selector, timeout, thorough=timeout == math.inf).values():
+        selector = JobSelector(**{name: value for name, value in scope.items() if value})
+        task_id = self._complete_id(str(task_id), selector, timeout)
+        for job in self._find_jobs(
+            selector.replace(ids=[task_id]), timeout, thorough=timeout == math.inf
+        ).values():
             if not snapshot or any(each.unlisted for each in snapshot.queues.values()):
                 snapshot = self.get_snapshot(tenant=job.tenant)
             if job.queue not in snapshot.queues:
@@ -324,6 +333,42 @@ class Client:
                 ) from None
             raise
 
+    def _complete_id(self, text: str, scope: JobSelector, timeout: float) -> str:
+        """Return the one UUID that begins with a text, or else the text. Other ids must be exact: 12 is not 123."""
+        if not SHORT_ID_PATTERN.fullmatch(text):
+            return text
+        search = Search(
+            self.app,
+            self.store,
+            scope.replace(id_prefix=text),
+            timeout,
+            thorough=timeout == math.inf,
+        )
+        ids = {job.id for job in search}
+        uuids = sorted(filter(UUID_PATTERN.fullmatch, ids))
+        if text in ids or not uuids:
+            return text
+        if len(uuids) > 1:
+            raise JobNotFoundError(f"several ids begin with {text}: {format_names(uuids)}")
+        return uuids[0]
+
+    @_connected
+    def get_return_value(self, job: Job | str) -> str:
+        """Read what a job has returned from the result backend, for display. For the value itself, use `AsyncResult`.
+
+        Args:
+            job: A job, or its id. The broker need not have the job any more.
+
+        Returns:
+            Its `repr`, cut after 2,000 characters. Escape it before you put it in HTML.
+
+        Raises:
+            StrategiesError: There is no such value, or it is hidden because the job's arguments are.
+        """
+        if isinstance(job, Job):
+            return read_result(self.app, job.id, job)
+        return read_result(self.app, job, self.get_job(job))
+
     @_connected
     def list_jobs(
         self,
@@ -331,6 +376,7 @@ class Client:
         *,
         offset: int = 0,
         limit: int | None = 50,
+        slowest: bool = False,
         timeout: float = math.inf,
     ) -> JobPage:
         """Return a page of jobs. The search ends as soon as the page is full.
@@ -339,15 +385,27 @@ class Client:
             selector: The jobs to list.
             offset: The number of jobs to skip.
             limit: The largest number of jobs to return, or None for all.
+            slowest: List only finished jobs that have run, the longest `run_time` first. This reads all of them.
             timeout: Seconds after which to return the jobs found so far.
         """
+        if slowest:
+            if not (states := selector.get_states().intersection(FINISHED_STATES)):
+                raise StrategiesError("only finished jobs have a run time")
+            selector = selector.replace(states=states)
         search = Search(self.app, self.store, selector, timeout, thorough=timeout == math.inf)
         jobs, timed_out, was_classifying = [], False, search.is_classifying()
         try:
-            for job in islice(search, offset, None if limit is None else offset + limit + 1):
+            for job in (
+                search
+                if slowest
+                else islice(search, offset, None if limit is None else offset + limit + 1)
+            ):
                 jobs.append(job)  # noqa: PERF402  # A timeout must keep the jobs found so far.
         except TimeoutError:
             timed_out = True
+        if slowest:
+            jobs = [job for job in jobs if job.run_time is not None]
+            jobs = sorted(jobs, key=lambda job: job.run_time or 0, reverse=True)[offset:]
         return JobPage(
             jobs=add_custom_states(self.app, jobs[:limit]),
             has_more=limit is not None and len(jobs) > limit,
@@ -355,6 +413,7 @@ class Client:
             may_be_incomplete=was_classifying or search.is_classifying(),
             left_out=search.left_out,
             now=search.now,
+            later_steps=find_later_steps(self.app, self.store, jobs) if selector.root_id else (),
         )
 
     @_connected
@@ -426,7 +485,11 @@ class Client:
             if warning := rejoin_chord(self.app, job, dry_run=dry_run):
                 operation.warnings[warning] += 1
             replacement = rewrite_message(
-                job.stored.raw, sent_at=time.time(), clear_checkpoint=start_over, has_failed=True
+                job.stored.raw,
+                sent_at=time.time(),
+                clear_checkpoint=start_over,
+                has_failed=True,
+                earlier_runs=read_runs(parse_envelope(job.stored.raw), job.stored.record),
             )
             return Edit(job.stored, replacement, job.queue, job.priority or 0)
 

@@ -319,7 +319,9 @@ class _Collector:
             paused=states[JobState.PAUSED],
             running=len(self.jobs_by_queue[name]),
             failed=stored.failed_jobs,
-            succeeded=stored.succeeded,
+            succeeded=max(0, stored.history - stored.cancelled - stored.expired),
+            cancelled=stored.cancelled,
+            expired=stored.expired,
         )
         workers = [worker for worker in self.workers if worker.is_alive and name in worker.queues]
         workers = [worker for worker in workers if not worker.stopping]

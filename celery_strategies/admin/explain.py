@@ -24,11 +24,12 @@ from celery_strategies.admin.formatting import (
     format_time,
 )
 from celery_strategies.admin.jobs.custom_states import read_reports
-from celery_strategies.admin.messages import parse_time, summarize_message
+from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job
 from celery_strategies.admin.snapshot import FINISHED_STATES, JobState, Queue, Snapshot
 from celery_strategies.broker.constants import LOCK_TTL_MS, MIN_RUNNING_FOR_EXEMPTION
 from celery_strategies.broker.models import DeliveryTag, LimitId
+from celery_strategies.broker.models.messages import parse_time
 from celery_strategies.broker.operations.queries import JobList, get_demand, get_exempt_tag
 from celery_strategies.broker.operations.workers import RunningJob, Worker
 from celery_strategies.errors import StrategiesError
@@ -135,10 +136,8 @@ def _explain_in_partition(store: PartitionStore, snapshot: Snapshot, job: Job) -
 
 def _describe_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> str:
     """Return the phrase for :attr:`Explanation.description`."""
-    if job.failure:
-        return f"has failed with {job.failure.error}: {job.failure.reason}"
     if job.finished_at is not None:
-        return f"has succeeded on {job.worker} at {format_time(job.finished_at)}"
+        return _describe_end(job, format_time(job.finished_at))
     if job.state is JobState.RUNNING:
         record = job.stored.record
         description = _describe_reservation(store, snapshot, record.tag if record else None)
@@ -160,6 +159,17 @@ def _describe_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> str:
     # A job with an ETA becomes scheduled only once a worker has fetched it.
     due = f", and is due in {format_duration(delay)}" if delay > 0 else ""
     return f"is {job.state.value} (priority {job.priority}){due}"
+
+
+def _describe_end(job: Job, time: str) -> str:
+    """Return that phrase for a finished job."""
+    if job.failure:
+        return f"has failed with {job.failure.error}: {job.failure.reason}"
+    if job.state is JobState.CANCELLED:
+        return f"was cancelled by {job.cancelled_by}, and has ended at {time}"
+    if job.state is JobState.EXPIRED:
+        return f"has expired at {format_time(job.expires) if job.expires else time}, while it was waiting"
+    return f"has succeeded on {job.worker} at {time}"
 
 
 def _describe_progress(job: Job, now: float) -> str:

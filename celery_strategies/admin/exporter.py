@@ -225,8 +225,8 @@ class MetricsCollector(Collector):
         oldest = min((job.started_at for job in queue.running_jobs), default=snapshot.now)
         yield "longest_run_seconds", (queue.name,), snapshot.now - oldest
         yield "consumers", (queue.name,), len(queue.consumers)
-        if queue.wait is not None and queue.wait.is_known:
-            yield "oldest_wait_seconds", (queue.name,), queue.wait.seconds
+        if queue.slot_wait is not None and queue.slot_wait.is_known:
+            yield "oldest_wait_seconds", (queue.name,), queue.slot_wait.seconds
         yield "starving", (queue.name,), bool(queue.starving_behind)
         stopped = sum(each.has_failed for each in queue.stopped_sequences)
         yield "stopped_sequences", (queue.name,), stopped

@@ -20,6 +20,11 @@ from celery_strategies.utils import format_tenant as format_tenant
 UNKNOWN = "-"
 #: Stands for the sum of the tenants, or of the limits, that are not listed by name.
 OTHERS = "(others)"
+#: What an empty list of such jobs says.
+HISTORY_HINT = (
+    "Succeeded, cancelled and expired jobs are kept only if strategies_keep_succeeded is set, "
+    "as in strategies_keep_succeeded = 1000."
+)
 
 #: The maximum number of jobs, queues, tasks, tenants or workers that a message lists.
 MAX_LISTED_NAMES = 3

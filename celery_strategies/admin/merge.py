@@ -93,6 +93,7 @@ def _merge_queues(parts: list[Queue]) -> Queue:
         activity=Activity.add_up(part.activity for part in parts),
         activity_by_task=_merge_by_key((part.activity_by_task for part in parts), Activity.add_up),
         wait=get_oldest(part.wait for part in parts),
+        slot_wait=get_oldest(part.slot_wait for part in parts),
         stalled_seconds=max(part.stalled_seconds for part in parts),
         starving_behind=list(dict.fromkeys(_concatenate(parts, "starving_behind"))),
         usage=UsageByTenant.add_up(part.usage for part in parts),

@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import json
 import sys
-from contextlib import suppress
 from typing import Any, NamedTuple
-
-from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from celery_strategies.broker.constants import (
     CHECKPOINT_PROPERTY,
     CRASHES_PROPERTY,
     DUE_AT_PROPERTY,
     FIRST_SENT_AT_PROPERTY,
-    LAST_ERROR_PROPERTY,
     OPERATOR_RETRIES_PROPERTY,
     REVOKED_FIELD,
     SENT_AT_HEADER,
     SENT_AT_PROPERTY,
     SEQUENCE_HEADER,
 )
-from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, Envelope
+from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, EarlierRuns, Envelope
+from celery_strategies.broker.models.messages import (
+    count_retries,
+    get_count,
+    get_section,
+    parse_time,
+    parse_timestamp,
+)
 from celery_strategies.resumable.models import Checkpoint
 from celery_strategies.utils import is_number
 
@@ -41,8 +44,6 @@ class MessageSummary(NamedTuple):
     #: When the delay of a debounced call, or of a back-off, ends. Or when the job has last yielded.
     due_at: float | None
     headers: dict[str, Any]
-    #: The exception for which a worker has published this retry.
-    last_error: str | None
     checkpoint: Checkpoint | None
 
     @property
@@ -62,10 +63,8 @@ class MessageSummary(NamedTuple):
 
 def summarize_message(envelope: Envelope) -> MessageSummary:
     """Extract the metadata of a message, tolerating missing and malformed fields."""
-    headers, properties = (
-        section if isinstance(section, dict) else {}
-        for section in (envelope.get("headers"), envelope.get("properties"))
-    )
+    headers = get_section(envelope, "headers")
+    properties = get_section(envelope, "properties")
     # Task protocol 1 has the id only in the properties, and the task name only in the body.
     task_id = headers.get("id") or properties.get("correlation_id")
     arguments = [str(headers[name]) for name in ("argsrepr", "kwargsrepr") if headers.get(name)]
@@ -73,13 +72,12 @@ def summarize_message(envelope: Envelope) -> MessageSummary:
         task=str(headers["task"]) if headers.get("task") else None,
         task_id=str(task_id) if task_id else None,
         arguments=" ".join(arguments) or None,
-        retries=_get_count(headers, "retries") + _get_count(properties, OPERATOR_RETRIES_PROPERTY),
+        retries=count_retries(envelope),
         eta=parse_time(headers.get("eta")),
         expires=parse_time(headers.get("expires")),
-        sent_at=_parse_timestamp(properties.get(SENT_AT_PROPERTY) or headers.get(SENT_AT_HEADER)),
-        due_at=_parse_timestamp(properties.get(DUE_AT_PROPERTY)),
+        sent_at=parse_timestamp(properties.get(SENT_AT_PROPERTY) or headers.get(SENT_AT_HEADER)),
+        due_at=parse_timestamp(properties.get(DUE_AT_PROPERTY)),
         headers=headers,
-        last_error=str(error) if (error := properties.get(LAST_ERROR_PROPERTY)) else None,
         checkpoint=Checkpoint.from_envelope({"properties": properties}),
     )
 
@@ -88,28 +86,7 @@ def read_first_sent_at(envelope: Envelope) -> float:
     """Return when a job or its workflow was first published, or 0 if that is unknown. Retries do not change it."""
     properties = envelope.get("properties")
     first = properties.get(FIRST_SENT_AT_PROPERTY) if isinstance(properties, dict) else None
-    return _parse_timestamp(first) or summarize_message(envelope).sent_at or 0
-
-
-def _get_count(fields: dict[str, Any], name: str) -> int:
-    """Return an integer field, or 0 if it is absent or invalid."""
-    return value if isinstance(value := fields.get(name), int) else 0
-
-
-def _parse_timestamp(value: Any) -> float | None:
-    """Return a Unix time with the precision of the scripts' clock, or None if it is absent or invalid."""
-    with suppress(TypeError, ValueError, OverflowError):
-        return int(1000 * float(value)) / 1000
-    return None
-
-
-def parse_time(value: Any) -> float | None:
-    """Convert an ISO 8601 header to a Unix time. Return None if it is absent or invalid."""
-    if value:
-        with suppress(AttributeError, TypeError, ValueError, OverflowError):
-            moment: Any = maybe_iso8601(value)
-            return _parse_timestamp(maybe_make_aware(moment).timestamp())
-    return None
+    return parse_timestamp(first) or summarize_message(envelope).sent_at or 0
 
 
 def rewrite_message(
@@ -120,6 +97,7 @@ def rewrite_message(
     clear_eta: bool = False,
     clear_checkpoint: bool = False,
     has_failed: bool = False,
+    earlier_runs: EarlierRuns | None = None,
     is_revoked: bool = False,
 ) -> bytes:
     """Return a message with a changed envelope. A message that is not a Kombu envelope is returned as it is.
@@ -127,10 +105,11 @@ def rewrite_message(
     Args:
         raw: The stored message.
         queue: The new queue, to which the job's retries then go as well.
-        sent_at: The new time of publication, in Unix seconds. The job's earlier waits are then forgotten.
+        sent_at: The new time of publication, in Unix seconds. The job's next wait counts from then.
         clear_eta: Whether to remove the ETA from the headers.
         clear_checkpoint: Whether to remove the state and the progress that the job has saved.
         has_failed: Whether the job is retried after a failure. Like a moved job, it then loses its position.
+        earlier_runs: The job's runs, if it has had another since the message was written.
         is_revoked: Whether to note in the message that it is revoked, wherever it goes.
     """
     try:
@@ -139,6 +118,7 @@ def rewrite_message(
         if queue is not None:
             properties["delivery_info"].update(exchange="", routing_key=queue)
         if sent_at is not None:
+            properties.update((earlier_runs or EarlierRuns.read(envelope)).as_properties())
             if SENT_AT_PROPERTY in properties:
                 properties.setdefault(FIRST_SENT_AT_PROPERTY, properties[SENT_AT_PROPERTY])
             properties[SENT_AT_PROPERTY] = round(sent_at, 3)
@@ -150,9 +130,8 @@ def rewrite_message(
             properties.pop(CHECKPOINT_PROPERTY, None)
         if has_failed:
             properties.pop(CRASHES_PROPERTY, None)
-            properties.pop(LAST_ERROR_PROPERTY, None)  # The failure came after it.
             properties[OPERATOR_RETRIES_PROPERTY] = (
-                _get_count(properties, OPERATOR_RETRIES_PROPERTY) + 1
+                get_count(properties, OPERATOR_RETRIES_PROPERTY) + 1
             )
         if (has_failed or queue is not None) and envelope.get("headers"):
             envelope["headers"].pop(SEQUENCE_HEADER, None)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, fields
 from functools import lru_cache
 from typing import Any
 
-from celery_strategies.admin.snapshot import FINISHED_STATES, JobState
+from celery_strategies.admin.snapshot import FINISHED_STATES, HISTORY_STATES, JobState
 from celery_strategies.broker.models.ids import parse_name
 from celery_strategies.broker.operations.browse import StoredJob
 from celery_strategies.unique.models import UniqueMode
@@ -43,12 +43,36 @@ class JobFailure:
 
 
 @dataclass(frozen=True)
+class JobRun:
+    """One stay of a job in a slot. An attempt has one run, and one more for each time that it yields.
+
+    Attributes:
+        attempt: The number of the attempt, from 1.
+        wait: Seconds from the job's publication, its ETA or the end of its previous run, whichever is last.
+        started_at: When a slot has fetched the job, by the Redis clock.
+        run_time: In seconds. None while the job runs, and if its worker was lost.
+        worker: The name of the worker.
+        outcome: A value of `RunOutcome`, such as `"retried"`.
+        error: The exception in one line, such as `"Timeout: no reply"`.
+    """
+
+    attempt: int
+    wait: float | None
+    started_at: float
+    run_time: float | None
+    worker: str
+    outcome: str
+    error: str | None
+
+
+@dataclass(frozen=True)
 class Job:
     """A job in the broker, as its message's headers describe it.
 
     Attributes:
         id: The task id. A message without one gets an id that is derived from its bytes.
-        root_id: The id of the first job of its workflow.
+        root_id: Celery's `root_id`: the id of the job from which it descends, or its own.
+        workflow_id: The same for all jobs of a chain, group or chord. Pass it as the `root_id` of a `JobSelector`.
         group_id: The id of the Celery group or chord of which it is a member.
         task: None if the headers name no task, as with task protocol 1.
         queue: The queue name.
@@ -56,14 +80,18 @@ class Job:
         tenant: The tenant or group.
         priority: Of the list that holds or held the message. 0 is the highest.
         arguments: As Celery logs them. A producer can redact them with `argsrepr` and `kwargsrepr`.
-        attempts: How often the job has started, going by the retries of Celery and of operators.
-        sent_at: When the job was published. Only producers that load this package record that.
+        attempts: How often the job has started, also after retries and crashes. To resume is not to start.
+        runs: Its latest ten runs, oldest first. A retry by a stock worker loses them.
+        first_sent_at: When the job was first published.
+        sent_at: When the job, or its latest retry, was published. Only producers that load this package record that.
         eta: Before this time, the job does not start.
         expires: After this time, a worker discards the job.
         worker: The name of the worker that runs the job, or on which it has ended.
-        started_at: When a running job was fetched. After a yield, that is when it has resumed.
-        finished_at: When a failed or succeeded job has ended, by the Redis clock.
+        started_at: When the last run of a running or finished job began. After a yield, that is when it has resumed.
+        run_time: For how many seconds the last attempt of a finished job has run.
+        finished_at: When the job has ended, by the Redis clock.
         failure: Set for a failed job.
+        cancelled_by: The user who has cancelled the job, as in the audit log, or `"revoke()"`.
         is_revoked: Whether the job is cancelled or revoked, but still there: it runs, had failed before, or no worker
             has seen it yet. It will not start again.
         is_superseded: Whether the job has failed, and a later one with the same id, task and tenant has succeeded.
@@ -83,6 +111,7 @@ class Job:
 
     id: str
     root_id: str | None
+    workflow_id: str | None
     group_id: str | None
     task: str | None
     queue: str
@@ -91,6 +120,8 @@ class Job:
     priority: int | None
     arguments: str | None
     attempts: int
+    runs: tuple[JobRun, ...]
+    first_sent_at: float | None
     sent_at: float | None
     eta: float | None
     expires: float | None
@@ -99,7 +130,9 @@ class Job:
     worker: str | None = None
     started_at: float | None = None
     finished_at: float | None = None
+    run_time: float | None = None
     failure: JobFailure | None = None
+    cancelled_by: str | None = None
     is_revoked: bool = False
     is_superseded: bool = False
     unique: UniqueMode | None = None
@@ -123,13 +156,18 @@ class Job:
         """When the job's age began: at its end, else its start or its yield, else its publication."""
         return self.finished_at or self.started_at or self.yielded_at or self.sent_at
 
+    @property
+    def has_hidden_arguments(self) -> bool:
+        """Whether the arguments were not kept, or the producer has replaced them with a text of its own."""
+        return _find_gap(self.arguments or "") == "arguments hidden"
+
     def has_expired(self, now: float) -> bool:
         """Return whether a worker would discard the job as expired. It does not once the job runs or has yielded.
 
         Args:
             now: The current time.
         """
-        if self.started_at or self.has_yielded or self.state is JobState.SUCCEEDED:
+        if self.has_yielded or self.state in (JobState.RUNNING, *HISTORY_STATES):
             return False
         return self.expires is not None and self.expires < now
 
@@ -144,9 +182,10 @@ class JobSelector:
         task: A task name, in which `*` matches any text.
         tenant: A tenant or group.
         ids: Any of these ids.
+        id_prefix: The first characters of the id.
         fingerprint: That of a `Job`. Add it to the id to select one job among several that have it.
-        root_id: The id of the first job of a workflow: of a chain, or the jobs that a job has published. A group
-            or chord that no job has published has no root, so pass the id of its `GroupResult`.
+        root_id: A job's `workflow_id`, `root_id` or `group_id`. The id of a workflow is that of its first job, or if it
+            begins with a group or a chord, that of the `GroupResult`.
         arguments: Words that all occur in the job's arguments as Celery logs them, or in its task's name, in any case.
             `query 548` finds `run_query(548)` and `run(query_id=548)`. Words match whole, so not `run_query(15480)`.
             Celery shortens long and deeply nested arguments. A result counts the jobs that were left out for that.
@@ -165,6 +204,7 @@ class JobSelector:
     task: str | None = None
     tenant: str | None = None
     ids: Collection[str] | None = None
+    id_prefix: str | None = None
     fingerprint: str | None = None
     root_id: str | None = None
     arguments: str | None = None
@@ -233,7 +273,8 @@ class JobSelector:
         if not (
             self.queue in (None, job.queue)
             and self.tenant in (None, job.tenant)
-            and self.root_id in (None, job.root_id, job.group_id)
+            and self.root_id in (None, job.workflow_id, job.root_id, job.group_id)
+            and job.id.startswith(self.id_prefix or "")
             and (self.fingerprint is None or self.fingerprint == job.fingerprint)
             and self.worker in (None, job.worker)
             and (self.states is None or job.state in self.states)
@@ -293,19 +334,33 @@ def _compile(pattern: str) -> re.Pattern[str]:
 
 
 @dataclass(frozen=True)
+class LaterStep:
+    """A step of a workflow that is not published yet, such as the body of a chord.
+
+    Attributes:
+        task: The task name.
+        id: None if Celery chooses the id only when it publishes the step.
+    """
+
+    task: str
+    id: str | None
+
+
+@dataclass(frozen=True)
 class JobPage:
     """A part of the selected jobs.
 
     Attributes:
         jobs: Running jobs first. Then, queue by queue, the queued jobs (each tenant's in fetch order) and the
-            scheduled ones (earliest first). Then the failed and the succeeded jobs, each newest first. Jobs that are
-            selected by id are in any order.
+            scheduled ones (earliest first). Then the failed, succeeded, cancelled and expired jobs, each newest first.
+            Jobs that are selected by id are in any order.
         has_more: Whether more jobs match.
         timed_out: Whether the search has ended early, so that more jobs may match.
         may_be_incomplete: Whether a backlog was being classified, so that jobs may be missing from the page.
         left_out: The number of jobs that may match but could not be read in full, by the reason, such as
             `arguments cut short` or `age unknown`. It covers the jobs that were read until the page was full.
         now: When the search began, by the Redis clock.
+        later_steps: With a `root_id`, the steps that the first unfinished jobs of the page will publish.
     """
 
     jobs: list[Job]
@@ -314,6 +369,7 @@ class JobPage:
     may_be_incomplete: bool
     left_out: Mapping[str, int]
     now: float
+    later_steps: Sequence[LaterStep] = ()
 
     @property
     def unknown_custom_states(self) -> int:

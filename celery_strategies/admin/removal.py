@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from celery import Celery
 
 from celery_strategies.admin.collect import collect_snapshot
-from celery_strategies.admin.snapshot import Snapshot
+from celery_strategies.admin.snapshot import FINISHED_STATES, Snapshot
 from celery_strategies.broker.models import RecordState
 from celery_strategies.broker.operations import queries, removal
 from celery_strategies.errors import StrategiesError
@@ -29,13 +29,13 @@ class RemovalResult:
     Attributes:
         keys: The number of Redis keys.
         failed: The number of failed jobs.
-        succeeded: The number of succeeded jobs.
+        history: The number of succeeded, cancelled and expired jobs.
         skipped_keys: The keys that stay, because they only begin like those of this package.
     """
 
     keys: int
     failed: int
-    succeeded: int
+    history: int
     skipped_keys: Sequence[str]
 
 
@@ -58,7 +58,7 @@ def remove_data(app: Celery, store: PartitionStore, *, dry_run: bool) -> Removal
     return RemovalResult(
         key_count,
         finished[RecordState.FAILED.value],
-        finished[RecordState.SUCCEEDED.value],
+        finished.total() - finished[RecordState.FAILED.value],
         sorted(skipped),
     )
 
@@ -87,7 +87,7 @@ def _count_finished_jobs(store: PartitionStore) -> Counter[str]:
             raise StrategiesError(
                 f"Celery has not been told of {format_count(unreported, 'ended job')} in {queue}: {ROLLBACK}"
             )
-        if state in (RecordState.FAILED.value, RecordState.SUCCEEDED.value):
+        if state in FINISHED_STATES:
             finished[state] += count
         else:
             waiting[queue] += count

@@ -43,7 +43,7 @@ class RollbackResult:
         reported: How many failed and cancelled jobs, including earlier ones, Celery was told of.
         unreported: The number of such jobs that Celery could not be told of, by queue.
         failed: The number of failed jobs that stay in Redis, by queue.
-        succeeded: The same for succeeded jobs.
+        history: The same for the succeeded, cancelled and expired jobs that are kept.
         overrides: The pauses, limits and weights that operators have set, and that stock workers ignore.
         revokes: The number of stored revokes, which stock workers do not read.
         running: The number of jobs that stopping workers still run, by worker.
@@ -54,7 +54,7 @@ class RollbackResult:
     reported: int
     unreported: Mapping[str, int]
     failed: Mapping[str, int]
-    succeeded: Mapping[str, int]
+    history: Mapping[str, int]
     overrides: Sequence[str]
     revokes: int
     running: Mapping[str, int]
@@ -81,13 +81,13 @@ def roll_back(
     reported = 0
     unreported = Counter[str]()
     failed = Counter[str]()
-    succeeded = Counter[str]()
+    history = Counter[str]()
     for queue in sorted(recovered_queues.union(queues or snapshot.queues)):
         count, unreported[queue] = report_jobs(app, store, queue)
         reported += count
         stored = queries.get_queue(store, queue, (), snapshot.now)
         failed[queue] = stored.failed_jobs
-        succeeded[queue] = stored.succeeded
+        history[queue] = stored.history
     store.remove_deleted_queues()  # No stock worker would.
     if not any(worker.is_alive for worker in snapshot.workers):
         for partition in store.partitions.get_all():
@@ -98,7 +98,7 @@ def roll_back(
         reported=reported,
         unreported=dict(+unreported),
         failed=dict(+failed),
-        succeeded=dict(+succeeded),
+        history=dict(+history),
         overrides=describe_overrides(store, snapshot, moved),
         revokes=queries.count_revokes(store),
         running=dict(count_held_jobs(store, moved)),

@@ -38,25 +38,29 @@ class JobState(str, Enum):
     RUNNING = "running"
     #: Kept after its last attempt has failed, or because no worker could run it.
     FAILED = "failed"
-    #: Kept without its body, because of ``strategies_keep_succeeded``.
+    #: These three are in the history: they are kept without their bodies, because of ``strategies_keep_succeeded``.
     SUCCEEDED = "succeeded"
+    CANCELLED = "cancelled"
+    EXPIRED = "expired"
 
 
 #: The states of the jobs in a backlog.
 QUEUED_STATES = frozenset((JobState.WAITING, JobState.THROTTLED, JobState.PAUSED))
 #: The states of the jobs that wait, for a slot or for their time.
 UNSTARTED_STATES = {JobState.SCHEDULED, *QUEUED_STATES}
+#: The states of the jobs in a queue's history.
+HISTORY_STATES = (JobState.SUCCEEDED, JobState.CANCELLED, JobState.EXPIRED)
 #: The states of the jobs that have ended, and are kept.
-FINISHED_STATES = (JobState.FAILED, JobState.SUCCEEDED)
+FINISHED_STATES = (JobState.FAILED, *HISTORY_STATES)
 UNFINISHED_STATES = set(JobState).difference(FINISHED_STATES)
 #: The states that tables and metrics count. The number of kept succeeded jobs would be mistaken for throughput.
-COUNTED_STATES = tuple(state for state in JobState if state is not JobState.SUCCEEDED)
+COUNTED_STATES = tuple(state for state in JobState if state not in HISTORY_STATES)
 
 
 class Wait(NamedTuple):
     """The age of the oldest waiting or due job, counted from its publication, ETA or yield. Without one, it is 0.
 
-    A job that waits for a limit of its tenant or task counts for the tenant's wait, but not for the queue's.
+    It includes the jobs that wait for a limit, but not the paused ones.
     """
 
     seconds: float
@@ -131,6 +135,8 @@ class JobCounts:
     failed: int
     #: Only those that are kept.
     succeeded: int = 0
+    cancelled: int = 0
+    expired: int = 0
 
     @classmethod
     def add_up(cls, parts: Iterable[JobCounts]) -> JobCounts:
@@ -257,6 +263,8 @@ class Queue:
     unique_keys: int
     #: None if unknown.
     wait: Wait | None = None
+    #: Like ``wait``, but without the jobs that wait for a limit of their tenant or task. Alerts use this.
+    slot_wait: Wait | None = None
     #: The age of the oldest job in each list that is not paused. On a cluster, see the partitions' snapshots.
     ages: dict[JobList, Wait | None] = field(default_factory=dict)
     #: For at least how many seconds the next job has been the same, although its limits let it start.
@@ -390,6 +398,14 @@ class Snapshot:
         """The reachable partitions, each with its own workers and limits. A single server is one, without a name."""
         reachable = {name: each.snapshot for name, each in self.partitions.items() if each.snapshot}
         return reachable or {"": self}
+
+    @property
+    def has_history(self) -> bool:
+        """Whether a worker keeps succeeded, cancelled and expired jobs, or a queue still has some."""
+        is_kept = any(
+            queue.counts[state] for queue in self.queues.values() for state in HISTORY_STATES
+        )
+        return is_kept or any(worker.keep_succeeded for worker in self.workers)
 
     def get_complete_queues(self) -> list[Queue]:
         """Return the queues whose partitions are all reachable. The figures of any other queue are too low."""

@@ -19,7 +19,7 @@ def add_waits(reader: MessageReader, queue: Queue, state: StoredQueue, now: floa
     fingerprint, next_since = state.next_job or (None, now)
     stalled_seconds = 0.0
     ages: dict[JobList, Wait | None] = {}
-    # These lists count for the queue. A tenant or task that exceeds its limit delays only itself, as intended.
+    # These lists count for the slot wait. A tenant or task that exceeds its limit delays only itself, as intended.
     ready = set()
     measured = [each for each in queue.job_lists if _is_measured(queue, each)]
     for job_list, stored in reader.peek(measured):
@@ -54,10 +54,17 @@ def add_waits(reader: MessageReader, queue: Queue, state: StoredQueue, now: floa
         )
         for name, tenant in queue.tenants.items()
     }
-    wait = get_oldest(queue_ages)
+    held_ages = [age for job_list, age in ages.items() if job_list not in ready]
     if stalled_seconds >= STARVATION_SECONDS:
         queue = replace(queue, starving_behind=_find_starving_behind(queue))
-    return replace(queue, tenants=tenants, ages=ages, wait=wait, stalled_seconds=stalled_seconds)
+    return replace(
+        queue,
+        tenants=tenants,
+        ages=ages,
+        wait=get_oldest(queue_ages + held_ages),
+        slot_wait=get_oldest(queue_ages),
+        stalled_seconds=stalled_seconds,
+    )
 
 
 def get_oldest(waits: Iterable[Wait | None]) -> Wait | None:

@@ -32,8 +32,10 @@ SENT_AT_PROPERTY = "sent_at"
 SENT_AT_HEADER = "fair_sent"
 #: The message property with the Unix time at which the delay of a debounced call, or of a back-off, ends.
 DUE_AT_PROPERTY = "due_at"
-#: The message property of a retry that names the exception for which it was published.
-LAST_ERROR_PROPERTY = "last_error"
+#: The message property with a job's latest runs, and how many it has at most. See ``EarlierRuns``.
+EARLIER_RUNS_PROPERTY, MAX_RUNS = "earlier_runs", 10
+#: The message property with the id of a job's workflow. See ``publishing/workflows.py``.
+WORKFLOW_PROPERTY = "workflow_id"
 #: The message property with what a job has saved. See ``Checkpoint``.
 CHECKPOINT_PROPERTY = "strategies_checkpoint"
 #: The field of ``delivery_info`` with the Unix time in milliseconds at which a started job has returned to its queue.

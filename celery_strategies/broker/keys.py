@@ -56,7 +56,9 @@ TEMPLATES = {
     "state": "{<queue>}:state",
     "scheduled": "{<queue>}:scheduled",
     "failed": "{<queue>}:failed",
-    "succeeded": "{<queue>}:succeeded",
+    "history": "{<queue>}:history",
+    "cancelled": "{<queue>}:cancelled",
+    "expired": "{<queue>}:expired",
     "by_tenant": "{<queue>}:by_tenant",
     "consumers": "{<queue>}:consumers",
     "marker": "{<queue>}:marker",
@@ -203,8 +205,11 @@ class Keys:
         return self._build("failed", queue)
 
     def job_set(self, queue: str, state: RecordState) -> str:
-        """Return the key of the sorted set of a queue's scheduled, failed or succeeded jobs."""
-        return self._build(state.value, queue)
+        """Return the key of the sorted set of a queue's scheduled or finished jobs in a state.
+
+        For succeeded jobs, that is the whole history, which also has the cancelled and the expired ones.
+        """
+        return self._build("history" if state.value == "succeeded" else state.value, queue)
 
     def by_tenant(self, queue: str) -> str:
         """Return the key of the sorted set that lists those jobs, and the throttled subqueues, by tenant."""

@@ -27,6 +27,11 @@ Check = Callable[..., Iterable["Finding"]]
 CheckT = TypeVar("CheckT", bound=Check)
 
 CHECKS: dict[Check, Scope] = {}
+#: These findings stay until someone changes the configuration. They explain no sudden outage.
+ADVICE: frozenset[Kind] = frozenset((
+    "compatibility", "connections", "consumer class", "custom strategy", "event loop", "eviction", "fair share",
+    "limits", "long tasks", "order", "persistence", "polling", "queue expiry", "server", "signals", "tasks", "versions",
+))  # fmt: skip
 
 
 @dataclass(frozen=True)
@@ -43,6 +48,21 @@ class Finding:
     target: Mapping[str, str | None] = field(default_factory=dict, hash=False)
     #: The lines of configuration to which the hint refers.
     config: tuple[str, ...] = ()
+
+    @property
+    def is_advice(self) -> bool:
+        """Whether this is a warning about the configuration, and not about what is happening now."""
+        return self.check in ADVICE and not self.is_error
+
+    @property
+    def sort_key(self) -> tuple[bool, ...]:
+        """Puts what is happening now before the configuration, and in each of those errors and outages first."""
+        return (
+            self.check in ADVICE,
+            not self.is_error,
+            self.check not in ("dead worker", "memory"),
+            not self.target,
+        )
 
     @classmethod
     def warning(cls, check: Kind, message: str, hint: str, **target: str | None) -> Finding:

@@ -139,12 +139,13 @@ def _describe_rollback(result: RollbackResult) -> Iterator[str]:
         yield f"{format_count(result.lost)} of dead workers failed: a job that was acknowledged early cannot run again"
     if result.reported:
         yield f"{format_count(result.reported, 'ended job')} reported to Celery"
-    for state, counts in (("failed", result.failed), ("succeeded", result.succeeded)):
-        for name, count in counts.items():
-            yield (
-                f"{name} keeps {format_count(count, f'{state} job')}, which stock workers never remove. "
-                f"See `{build_command('jobs list', queue=name, state=state)}`"
-            )
+    for name, count in result.failed.items():
+        yield (
+            f"{name} keeps {format_count(count, 'failed job')}, which stock workers never remove. "
+            f"See `{build_command('jobs list', queue=name, state='failed')}`"
+        )
+    for name, count in result.history.items():
+        yield f"{name} keeps a history of {format_count(count)}, which stock workers never remove"
     for override in result.overrides:
         yield f"Stock workers ignore {override}"
     if result.revokes:
@@ -183,7 +184,7 @@ def remove_data(client: Client, dry_run: bool, force: bool) -> None:
 def _describe_removal(result: RemovalResult) -> str:
     return (
         f"{format_count(result.keys, 'key')}, with {format_count(result.failed, 'failed job')} "
-        f"and {format_count(result.succeeded, 'succeeded job')}"
+        f"and a history of {format_count(result.history)}"
     )
 
 

@@ -41,7 +41,7 @@ MAX_STATUS_TASKS = 10
 def status(client: Client, watch: bool, as_json: bool) -> None:
     """Show the queues, the busiest tasks, and the workers.
 
-    Wait is the age of the oldest waiting job whose tenant is within its limit. Throughput, failure rate and run
+    Wait is the age of the oldest waiting job, also if it waits for a limit. Throughput, failure rate and run
     time cover the last five minutes. "-" means unknown, or that nothing has happened from which to compute the figure.
     """
     while True:
@@ -75,6 +75,7 @@ def _print_status_json(snapshot: Snapshot) -> None:
             "paused_until": queue.limit.paused_until,
             "paused_tenants": _get_paused_tenants(queue),
             "wait": queue.wait,
+            "slot_wait": queue.slot_wait,
             "starving_behind": queue.starving_behind,
             "stopped_sequences": len(queue.stopped_sequences),
             "failed_dropped": queue.failed_dropped,
@@ -173,11 +174,19 @@ def _print_workers(snapshot: Snapshot) -> None:
     rows: list[tuple[Cell, ...]] = []
     for worker in snapshot.workers:
         age = format_age(worker.last_heartbeat, snapshot.now)
-        heartbeat = f"{age} ago" if worker.is_alive else f"{age} ago: dead"
+        heartbeat = f"{age} ago" if worker.status == "alive" else f"{age} ago: {worker.status}"
         slots = f"{len(worker.running_jobs)} of {worker.slots} busy"
-        row = (worker.name, heartbeat, slots, worker.pool, worker.strategy, ",".join(worker.queues))
+        row = (
+            worker.name,
+            heartbeat,
+            slots,
+            worker.pool,
+            worker.strategy,
+            ",".join(worker.queues),
+            worker.release,
+        )
         rows.append((*row, snapshot.get_partition_name(worker)) if snapshot.partitions else row)
-    headers = ("worker", "heartbeat", "slots", "pool", "strategy", "queues")
+    headers = ("worker", "heartbeat", "slots", "pool", "strategy", "queues", "release")
     print_table((*headers, "partition") if snapshot.partitions else headers, rows)
 
 

@@ -18,14 +18,19 @@ from celery_strategies.admin import (
     OperationResult,
 )
 from celery_strategies.admin.formatting import (
+    HISTORY_HINT,
     UNKNOWN,
     format_age,
     format_count,
     format_duration,
+    format_names,
     format_progress,
     format_result,
+    format_runtime,
     format_time,
 )
+from celery_strategies.admin.jobs.search import SHORT_ID_PATTERN
+from celery_strategies.admin.snapshot import HISTORY_STATES
 from celery_strategies.cli.options import (
     Duration,
     combine,
@@ -62,8 +67,9 @@ selector_options = combine(
         multiple=True,
         help="Only jobs in this state. Can be repeated.",
     ),
+    single_option("--id-prefix", metavar="TEXT", help="Only jobs whose id begins with this."),
     single_option(
-        "--root-id", metavar="ID", help="Only jobs of the workflow that began with this job."
+        "--root-id", metavar="ID", help="Only jobs of this workflow. `explain` prints its id."
     ),
     single_option(
         "--arguments",
@@ -102,19 +108,24 @@ def jobs() -> None:
 
 @jobs.command("list", epilog=format_example("jobs list --state failed --task proj.sync"))
 @selector_options
+@click.option(
+    "--slowest", is_flag=True, help="List finished jobs by their run time, the longest first."
+)
 @max_rows_option
 @json_option
 @pass_client
-def list_jobs(client: Client, max_rows: int, as_json: bool, **conditions: Any) -> None:
-    """List jobs: running, then queued and scheduled, then failed and succeeded."""
+def list_jobs(
+    client: Client, slowest: bool, max_rows: int, as_json: bool, **conditions: Any
+) -> None:
+    """List jobs: running, then queued and scheduled, then finished."""
     with show_progress("Searching the queues"):
-        page = client.list_jobs(JobSelector(**conditions), limit=max_rows or None)
-    states = conditions.get("states", JobState if "arguments" in conditions else ())
-    is_missed = not page.jobs and JobState.SUCCEEDED in list(states)
-    if is_missed and not read_settings(client.app.conf)[0].keep_succeeded:
-        click.echo(
-            "Workers keep succeeded jobs only if strategies_keep_succeeded is set.", err=True
-        )
+        page = client.list_jobs(JobSelector(**conditions), limit=max_rows or None, slowest=slowest)
+    is_search = conditions.keys() & {"arguments", "id_prefix", "root_id"}
+    states = conditions.get("states", JobState if is_search else ())
+    is_missed = slowest or (not page.jobs and any(state in HISTORY_STATES for state in states))
+    has_history = any(job.state in HISTORY_STATES for job in page.jobs)
+    if is_missed and not (has_history or read_settings(client.app.conf)[0].keep_succeeded):
+        click.echo(HISTORY_HINT, err=True)
     if as_json:
         print_json(page)
         return
@@ -124,6 +135,10 @@ def list_jobs(client: Client, max_rows: int, as_json: bool, **conditions: Any) -
         print_table(headers, rows)
     else:
         click.echo("No job matches.")
+        if any(map(SHORT_ID_PATTERN.fullmatch, conditions.get("ids", ()))):
+            click.echo("To search by the first characters of an id, use --id-prefix.")
+    if page.later_steps:
+        print_line(f"Not published yet: {format_names([step.task for step in page.later_steps])}")
     if page.has_more:
         click.echo("More jobs match: -n 0 prints all.")
     if page.may_be_incomplete:
@@ -149,6 +164,10 @@ def _format_row(job: Job, now: float, with_arguments: bool) -> tuple[str | None,
         note = truncate_line(f"{job.failure.error}: {job.failure.reason}")
         note += "; a later job with this id has succeeded" if job.is_superseded else ""
         note += "; revoked" if job.is_revoked else ""
+    elif job.state is JobState.CANCELLED:
+        note = f"by {job.cancelled_by}"
+    elif job.state is JobState.EXPIRED:
+        note = None
     elif job.state in (JobState.RUNNING, JobState.SUCCEEDED):
         note = f"on {job.worker or 'a stock worker'}"
         note += "; revoked: stops at its next checkpoint" if job.is_revoked else ""
@@ -162,7 +181,8 @@ def _format_row(job: Job, now: float, with_arguments: bool) -> tuple[str | None,
         cause = f"attempt {job.attempts} raised {job.last_error}"
         note = f"{note}; {cause}" if note else cause
     arguments = truncate_line(job.arguments or "") if with_arguments else None
-    note = "; ".join(filter(None, (arguments, _describe_progress(job), note)))
+    run_time = None if job.run_time is None else f"ran {format_runtime(job.run_time)}"
+    note = "; ".join(filter(None, (arguments, _describe_progress(job), run_time, note)))
     return job.id, job.task or UNKNOWN, job.queue, job.tenant, job.state.value, age, note
 
 
@@ -176,20 +196,40 @@ def _describe_progress(job: Job) -> str | None:
 @click.argument("task_id")
 @queue_option
 @click.option("--tenant", help="Whose job to show, if several tenants use the id.")
+@click.option(
+    "--return-value",
+    is_flag=True,
+    help="Also read what the job has returned from the result backend.",
+)
 @json_option
 @pass_client
 def explain(
-    client: Client, task_id: str, as_json: bool, queue: str | None = None, tenant: str | None = None
+    client: Client,
+    task_id: str,
+    return_value: bool,
+    as_json: bool,
+    queue: str | None = None,
+    tenant: str | None = None,
 ) -> None:
-    """Show the job TASK_ID: why it is not running, its traceback, or how it has ended."""
+    """Show the job TASK_ID: why it is not running, its attempts, and how it has ended.
+
+    The first four or more characters of a UUID will do.
+    """
     with show_progress("Searching the queues"):
         explanation = client.explain(task_id, queue=queue, tenant=tenant)
+    read_value = partial(client.get_return_value, explanation.job or task_id)
     if as_json:
-        print_json(explanation)
-    elif explanation.job:
+        print_json(
+            {**vars(explanation), "return_value": read_value()} if return_value else explanation
+        )
+        return
+    if explanation.job:
         _print_job(explanation.job, explanation)
     else:
         print_line(f"Job {task_id} {explanation.description}")
+    if return_value:
+        click.echo()
+        print_line(f"returned   {read_value()}")
 
 
 def _print_job(job: Job, explanation: Explanation) -> None:
@@ -199,7 +239,7 @@ def _print_job(job: Job, explanation: Explanation) -> None:
         print_line(f"  {reason.step.value}: {reason.message}")
     details = {
         "id": job.id,
-        "root id": None if job.root_id == job.id else job.root_id,
+        "workflow": None if job.workflow_id == job.id else job.workflow_id,
         "arguments": job.arguments,
         "tenant": job.tenant,
         "priority": job.priority,
@@ -209,7 +249,10 @@ def _print_job(job: Job, explanation: Explanation) -> None:
         "checkpoint": job.checkpoint_bytes and format_count(job.checkpoint_bytes, "byte"),
         "last error": job.last_error,
         "worker": job.worker,
-        "published": job.sent_at and format_time(job.sent_at),
+        "published": job.first_sent_at and format_time(job.first_sent_at),
+        "requeued": format_time(job.sent_at)
+        if job.sent_at and job.sent_at != job.first_sent_at
+        else None,
         "eta": job.eta and format_time(job.eta),
         "expires": job.expires and format_time(job.expires),
         "started": job.started_at and format_time(job.started_at),
@@ -220,6 +263,21 @@ def _print_job(job: Job, explanation: Explanation) -> None:
     for name, value in details.items():
         if value is not None:
             print_line(f"{name:<10} {value}")
+    if job.runs:
+        click.echo()
+        rows = [
+            (
+                run.attempt,
+                format_runtime(run.wait),
+                format_time(run.started_at),
+                format_runtime(run.run_time),
+                run.worker,
+                run.outcome,
+                run.error,
+            )
+            for run in job.runs
+        ]
+        print_table(("attempt", "wait", "started", "run time", "worker", "outcome", ""), rows)
     if job.failure and job.failure.traceback:
         for line in ["", *job.failure.traceback.splitlines()]:
             print_line(line)

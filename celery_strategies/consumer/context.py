@@ -12,6 +12,7 @@ from contextlib import closing, suppress
 from contextvars import copy_context
 from functools import partial
 
+import celery
 from kombu import Connection
 from kombu.utils.compat import detect_environment
 
@@ -30,6 +31,7 @@ from celery_strategies.sidecar.heartbeat import send_heartbeat
 from celery_strategies.sidecar.process import SidecarProcess
 from celery_strategies.strategies import get_strategy_name
 from celery_strategies.system import create_anonymous_file, start_native_thread, wait_readable
+from celery_strategies.version import __version__
 
 logger = logging.getLogger(__name__)
 
@@ -63,6 +65,7 @@ class WorkerContext(SlotContext):
         pool: The name of the Celery pool, if any.
         task_names: The tasks that the worker knows.
         private_tasks: Those whose arguments must not be kept.
+        time_limits: The default soft and hard time limit, in seconds.
     """
 
     def __init__(
@@ -76,6 +79,7 @@ class WorkerContext(SlotContext):
         pool: str | None = None,
         task_names: tuple[str, ...] = (),
         private_tasks: Iterable[str] = (),
+        time_limits: tuple[float | None, float | None] = (None, None),
     ) -> None:
         """Create a worker id and the shared files, start the sidecar, and try to send a first heartbeat.
 
@@ -96,6 +100,10 @@ class WorkerContext(SlotContext):
             polling_interval=settings.polling_interval,
             keep_succeeded=settings.keep_succeeded,
             private_tasks=tuple(sorted(private_tasks)) if settings.keep_succeeded else (),
+            release=__version__,
+            celery_release=celery.__version__,
+            soft_time_limit=time_limits[0],
+            time_limit=time_limits[1],
         )
         config = WorkerConfig(
             uuid.uuid4().hex[:12], info, task_names, max_slots, settings.placement

@@ -19,6 +19,7 @@ from celery_strategies.broker.constants import (
 from celery_strategies.broker.models import (
     Envelope,
     FailureCause,
+    RecordState,
     RequeueReason,
     Reservation,
     decode_envelope,
@@ -60,6 +61,8 @@ class Delivery:
     is_acked = False
     #: What ``message.reject()`` results in. By default, the message is dropped.
     reject_as: Aborted | None = None
+    #: The state in which the history keeps the job, if Celery discards it.
+    discarded_as: RecordState | None = None
     #: When the job has started, in ``time.monotonic()`` seconds.
     started_at: float | None = None
     #: The seconds for which the job has run in earlier deliveries that this one continues.
@@ -159,7 +162,7 @@ class Delivery:
         if not self.is_acked:
             # Celery deliberately leaves some messages unacked, and expects their redelivery.
             return Requeued(RequeueReason.REJECTED)
-        return Discarded() if self.started_at is None else Finished()
+        return Discarded(self.discarded_as) if self.started_at is None else Finished()
 
     def settle(self, outcome: Outcome) -> None:
         """End the delivery, unless it has ended already. Waits until Redis has confirmed the outcome.

@@ -14,6 +14,7 @@ from celery_strategies.broker.models import (
     LimitId,
     Placement,
     RaisedError,
+    RecordState,
     RequeueReason,
 )
 from celery_strategies.broker.store import Store
@@ -45,11 +46,15 @@ class Finished(Outcome):
     """The job has run, and its message is no longer needed. The slot's next fetch acks it."""
 
 
+@dataclass
 class Discarded(Outcome):
     """The job has expired or was revoked. Its message is deleted, and its tenant and limits are not charged."""
 
+    #: In which state the history keeps the job. None if it is dropped for another reason.
+    state: RecordState | None = None
+
     def write(self, store: Store, ending: Ending) -> None:
-        store.ack(ending.tag, started=False)
+        store.ack(ending.tag, started=False, discarded_as=self.state)
 
 
 class Throttled(Outcome):

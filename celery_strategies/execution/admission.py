@@ -24,6 +24,7 @@ from celery_strategies.broker.models import (
     FailureCause,
     LimitId,
     Placement,
+    RecordState,
     TaskLimit,
 )
 from celery_strategies.consumer.outcomes import (
@@ -86,8 +87,10 @@ def discard_if_expired_or_revoked(delivery: TaskDelivery, call: Call) -> Outcome
     if delivery.reservation.is_cancelled:
         # Not through Celery's set of revoked ids, which would also stop later jobs with this id.
         delivery.run_instead = lambda _: delivery.report_cancellation(CancelReason.REVOKED)
-        return Discarded()
-    return Discarded() if has_expired or task_id in state.revoked else None
+        return Discarded(RecordState.CANCELLED)
+    if has_expired:
+        return Discarded(RecordState.EXPIRED)
+    return Discarded(RecordState.CANCELLED) if task_id in state.revoked else None
 
 
 def wait_for_eta(delivery: TaskDelivery, call: Call) -> Outcome | None:

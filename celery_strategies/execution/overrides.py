@@ -11,13 +11,9 @@ from typing import Any
 
 from celery import Celery, signals
 
-from celery_strategies.broker.constants import (
-    FIRST_SENT_AT_PROPERTY,
-    LAST_ERROR_PROPERTY,
-    SENT_AT_PROPERTY,
-)
+from celery_strategies.broker.constants import FIRST_SENT_AT_PROPERTY, SENT_AT_PROPERTY
 from celery_strategies.broker.idle_connections import watch_publisher
-from celery_strategies.broker.models import with_sequence_header
+from celery_strategies.broker.models import EarlierRuns, RunOutcome, with_sequence_header
 from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
@@ -25,6 +21,7 @@ from celery_strategies.execution.failures import decode_again, describe_retry
 from celery_strategies.execution.requests import get_arguments
 from celery_strategies.execution.tasks import get_retry_cause
 from celery_strategies.execution.writes import repeat_backend_writes, repeat_publish
+from celery_strategies.publishing.workflows import inherit_workflow
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.utils import override_item
 
@@ -77,14 +74,24 @@ def get_first_key(app: Celery, setting: str) -> str:
 
 
 def _annotate_retry(delivery: TaskDelivery, name: str, options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options of a job's retry, with the job's ordered sequence and the retry's cause."""
+    """Return the options of a job's retry, with the job's ordered sequence, its workflow and its runs so far."""
     # chord_unlock retries until the chord's members have run, and those may be behind it in its sequence.
     sequence_id = None if name == "celery.chord_unlock" else delivery.reservation.sequence_id
     options = {**options, "headers": with_sequence_header(options.get("headers"), sequence_id)}
-    options |= _get_first_sent_at(delivery)
-    if (cause := get_retry_cause()) is not None:
-        options[LAST_ERROR_PROPERTY] = describe_retry(delivery.request.task, cause)
-    return options
+    cause = get_retry_cause()
+    earlier_runs = EarlierRuns.read(delivery.envelope).add(
+        started_at=delivery.reservation.tag.fetched_at,
+        duration=delivery.run_time - delivery.earlier_run_time,
+        worker=delivery.context.info.name,
+        outcome=RunOutcome.RETRIED,
+        error=None if cause is None else describe_retry(delivery.request.task, cause),
+    )
+    return (
+        options
+        | _get_first_sent_at(delivery)
+        | inherit_workflow(delivery.envelope)
+        | earlier_runs.as_properties()
+    )
 
 
 def _has_same_arguments(
@@ -112,13 +119,14 @@ def _get_first_sent_at(delivery: TaskDelivery) -> dict[str, object]:
 
 
 def _get_step_properties(options: Mapping[str, Any]) -> dict[str, object]:
-    """Return what a new job inherits if it is the current job's replacement, or a next step of its workflow."""
+    """Return what a new job inherits from the current one. Its replacement and its next steps inherit its age too."""
     delivery = get_current_delivery()
-    if isinstance(delivery, TaskDelivery) and (
-        options.get("task_id") in delivery.step_ids or options.get("replaced_task_nesting")
-    ):
-        return _get_first_sent_at(delivery)
-    return {}
+    if not isinstance(delivery, TaskDelivery):
+        return {}
+    properties = inherit_workflow(delivery.envelope)
+    if options.get("task_id") in delivery.step_ids or options.get("replaced_task_nesting"):
+        properties |= _get_first_sent_at(delivery)
+    return properties
 
 
 def _wrap_send_task(app: Celery) -> Callable[..., object]:

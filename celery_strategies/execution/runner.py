@@ -43,6 +43,7 @@ from celery_strategies.broker.models import (
     Failure,
     FailureCause,
     Placement,
+    RecordState,
     Reservation,
     TaskLimit,
 )
@@ -258,6 +259,10 @@ class TaskRunner(Consumer):
         if outcome and not isinstance(outcome, Discarded):
             delivery.settle(outcome)
             return
+        if isinstance(outcome, Discarded):
+            delivery.discarded_as = outcome.state
+        elif state.revoked_stamps and not delivery.run_instead:
+            delivery.discarded_as = RecordState.CANCELLED
         if delivery.resumes:
             # The job has started in time. Its request must not expire, but its retries inherit the expiry.
             delivery.expires = fields.get("expires")

@@ -32,6 +32,7 @@ from celery_strategies.publishing.tenant import (
     resolve_headers,
 )
 from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict
+from celery_strategies.publishing.workflows import begin_workflow
 from celery_strategies.settings import Settings, read_settings
 from celery_strategies.upstream.app import TaskSender, override_priority_steps
 
@@ -104,6 +105,7 @@ class StrategiesSender:
         options[SENT_AT_PROPERTY] = now = round(time.time(), 6)
         if self._header_specs:
             options["headers"][SENT_AT_HEADER] = round(now, 3)
+        begin_workflow(name, message, options)
         if not self._settings.fair_share:
             report_unused_block(self._settings, name, options)
         if not levels and not (self._may_have_priority(options) and _is_routed(queue, options)):

@@ -156,7 +156,7 @@ class Settings:
         heartbeat_interval: Seconds between two renewals of the lease.
         lost_job_grace: Seconds for which the started jobs of a worker without a lease are not reported as lost.
         unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
-        keep_succeeded: How many succeeded jobs each queue keeps.
+        keep_succeeded: How many succeeded, cancelled and expired jobs each queue keeps.
         sentinel_pause: Whether workers pause and disconnect all clients of the old primary in a Sentinel failover.
         time_slice: Seconds for which a job runs before it yields at a checkpoint.
         fair_share: The tenant resolver, called with a ``Publication``, or True if producers set the header themselves.

@@ -76,6 +76,8 @@ class Bucket:
     #: The summary of Misra and Gries. A tenant's *score* is an estimate of its slot-seconds. With 50 names, it is too
     #: low by at most 1/51 of all slot-seconds, so a tenant that has used more than that always has a score.
     scores: dict[str, float] = field(default_factory=dict)
+    backlog: int | None = None
+    peak_backlog: int = 0
 
     def add(self, report: UsageByTenant) -> None:
         """Count a report."""
@@ -105,6 +107,9 @@ class Bucket:
 
         tenants = {name: take(usage) for name, usage in report.tenants.items()}
         self.add(UsageByTenant(0, 0, tenants, take(report.others), report.tasks if is_last else {}))
+        if is_last and report.backlog is not None:
+            self.backlog = report.backlog
+            self.peak_backlog = max(self.peak_backlog, report.backlog)
 
     def _add_scores(self, report: UsageByTenant) -> None:
         """Add a report to the scores. If too many result, all are reduced by the highest that is dropped."""
@@ -134,7 +139,9 @@ class Bucket:
     def get_usage(self, start: float, end: float) -> UsageByTenant:
         """Return the figures for a reader."""
         tenants = sort_by_weight({name or None: each for name, each in self.tenants.items()})
-        return UsageByTenant(start, end, tenants, self.others, self.tasks)
+        return UsageByTenant(
+            start, end, tenants, self.others, self.tasks, self.backlog, self.peak_backlog
+        )
 
     def encode(self) -> bytes:
         """Return the stored form."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from typing import Any, TypeVar
@@ -235,6 +235,19 @@ class UsageByTenant:
     others: Usage = field(default_factory=Usage)
     #: How the jobs have ended. The task of a job that no worker could run is an empty string.
     tasks: dict[str, Stats] = field(default_factory=dict)
+    #: The number of waiting, throttled and paused jobs at the last report, and the most at any. Only single intervals
+    #: have these. None if no worker has reported, because the queue was idle or had no worker.
+    backlog: int | None = None
+    peak_backlog: int = 0
+
+    @classmethod
+    def add_up_queues(cls, parts: Sequence[UsageByTenant]) -> UsageByTenant:
+        """Return the total of several queues or partitions in one interval, with their backlog."""
+        backlogs = [part.backlog for part in parts if part.backlog is not None]
+        peak = sum(part.peak_backlog for part in parts)
+        return replace(
+            cls.add_up(parts), backlog=sum(backlogs) if backlogs else None, peak_backlog=peak
+        )
 
     @classmethod
     def add_up(cls, parts: Iterable[UsageByTenant]) -> UsageByTenant:

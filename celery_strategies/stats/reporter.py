@@ -11,7 +11,12 @@ from celery_strategies.broker.models import HeartbeatReply, is_broadcast_queue
 from celery_strategies.broker.store import Store
 from celery_strategies.ipc.shared import SharedState
 from celery_strategies.stats.models import Usage, UsageByTenant
-from celery_strategies.stats.store import compact_log, find_unsettled_queues, send_report
+from celery_strategies.stats.store import (
+    compact_log,
+    find_backlogs,
+    find_unsettled_queues,
+    send_report,
+)
 
 #: Seconds between two reports of a busy worker. A machine that fails loses the usage since the last one.
 REPORT_INTERVAL = 1
@@ -19,6 +24,8 @@ REPORT_INTERVAL = 1
 MAX_REPORTS = 20
 #: Seconds between two reports for a queue that starts no jobs. Its jobs can still fail, and a report dates that.
 IDLE_REPORT_INTERVAL = 60
+#: Seconds between two reports for a queue that has a backlog and runs nothing. Each report notes the backlog.
+BACKLOG_INTERVAL = 10
 #: Seconds between two compactions for queues that run only long jobs. Their logs grow in step, and would cause bursts.
 QUIET_COMPACTION_INTERVAL = 20
 
@@ -31,6 +38,9 @@ class UsageReporter:
         self.next_run = 0.0
         self._interval: float = REPORT_INTERVAL
         self._next_idle_report = time.monotonic() + IDLE_REPORT_INTERVAL
+        self._next_backlog_report = time.monotonic() + BACKLOG_INTERVAL
+        #: The queues whose last report may have had a backlog. They get one more, which shows that it is gone.
+        self._had_backlog = set[str]()
         #: The queues that wait for such a compaction.
         self._quiet_queues = deque[str]()
         self._next_quiet_compaction = 0.0
@@ -78,15 +88,26 @@ class UsageReporter:
             elif is_log_due and queue not in self._quiet_queues:
                 self._quiet_queues.append(queue)
 
+    def _find_due_queues(self, store: Store) -> list[str]:
+        """Return the queues that need a report now, even if this worker has run none of their jobs."""
+        now = time.monotonic()
+        if now < min(self._next_backlog_report, self._next_idle_report):
+            return []
+        names = [name for name in self._worker.control_log.options if not is_broadcast_queue(name)]
+        found = set[str]()
+        if now >= self._next_idle_report:
+            self._next_idle_report = now + IDLE_REPORT_INTERVAL
+            found.update(find_unsettled_queues(store, names))
+        if now >= self._next_backlog_report:
+            self._next_backlog_report = now + BACKLOG_INTERVAL * max(1, len(names) / MAX_REPORTS)
+            found |= self._had_backlog
+            self._had_backlog = find_backlogs(store, names)
+            found |= self._had_backlog
+        return [name for name in names if name in found]
+
     def _collect(self, store: Store) -> dict[str, UsageByTenant]:
         """Read the run log, and return the reports by queue."""
-        reports = {}
-        if time.monotonic() >= self._next_idle_report:
-            self._next_idle_report = time.monotonic() + IDLE_REPORT_INTERVAL
-            names = [
-                name for name in self._worker.control_log.options if not is_broadcast_queue(name)
-            ]
-            reports = dict.fromkeys(find_unsettled_queues(store, names), UsageByTenant())
+        reports = dict.fromkeys(self._find_due_queues(store), UsageByTenant())
         tenants = defaultdict[str, dict[str | None, Usage]](lambda: defaultdict(Usage))
         ages = defaultdict[str, float](float)
         for queue, tenant, seconds, is_start, wait, age in self._worker.runs.read():
@@ -98,4 +119,5 @@ class UsageReporter:
                 ages[queue] = age
         for queue, usages in tenants.items():
             reports[queue] = UsageByTenant(0, ages[queue], usages).keep_heaviest(MAX_USAGE_NAMES)
+        self._had_backlog.update(tenants)
         return reports

@@ -95,6 +95,13 @@ def find_unsettled_queues(store: Store, queues: Sequence[str]) -> list[str]:
     return [queue for queue, exists in zip(queues, found, strict=True) if exists]
 
 
+def find_backlogs(store: Store, queues: Sequence[str]) -> set[str]:
+    """Return those of some queues that have waiting, throttled or paused jobs."""
+    return (
+        {name.decode() for name in store.run_script("find_backlogs", *queues)} if queues else set()
+    )
+
+
 def send_report(
     store: Store, worker_id: str, number: int, queue: str, report: UsageByTenant
 ) -> bool:
@@ -174,7 +181,7 @@ def _parse_line(queue: str, line: bytes | None) -> list[UsageByTenant]:
     """Return the scripts' counts, if there are any, and the worker's report in a line of ``add_report.lua``."""
     if line is None:
         return []
-    end_ms, fields, hashes = json.loads(line.decode(errors="replace"))
+    end_ms, fields, hashes, *rest = json.loads(line.decode(errors="replace"))
     report = UsageByTenant(
         start=end_ms / 1000 - fields["seconds"],
         end=end_ms / 1000,
@@ -183,6 +190,7 @@ def _parse_line(queue: str, line: bytes | None) -> list[UsageByTenant]:
         },
         others=Usage.load(fields.get("others", {})),
         tasks={name: Stats.load(stats) for name, stats in fields.get("tasks", {}).items()},
+        backlog=int(rest[0]) if rest else None,
     )
     counted = _decode(queue, _parse_counts, [[word.encode() for word in flat] for flat in hashes])
     return [counted, report] if counted.end else [report]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from celery_strategies.broker.models import (
     WorkerInfo,
 )
 from celery_strategies.broker.store import Store
+from tests.support.clock import Clock
 
 
 @pytest.fixture
@@ -66,3 +68,10 @@ def fake_worker(store: Store, monkeypatch: pytest.MonkeyPatch) -> Callable[..., 
 def patient_backend(monkeypatch: pytest.MonkeyPatch) -> None:
     """Wait for the result backend for as long as an overloaded machine may need."""
     monkeypatch.setattr(custom_states, "READ_TIMEOUT", 60)
+
+
+@pytest.fixture
+def timed_runs(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the slots of in-process workers measure run times by the stopped clock."""
+    stopped = SimpleNamespace(time=clock.time, monotonic=clock.time)
+    monkeypatch.setattr("celery_strategies.consumer.delivery.time", stopped)

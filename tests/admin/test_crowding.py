@@ -375,7 +375,7 @@ def test_a_wait_for_a_task_limit_counts_for_the_tenant_but_asks_for_no_slot(make
     bolt = queue.tenants["bolt"]
     assert bolt.wait.seconds > 10
     assert TenantRow("bolt", None, {"jobs": bolt}).wait == bolt.wait
-    assert bolt.slot_wait.seconds == queue.wait.seconds == 0
+    assert bolt.slot_wait.seconds == queue.slot_wait.seconds == 0
 
 
 @pytest.mark.parametrize(

@@ -72,8 +72,8 @@ def test_wait_leaves_out_the_jobs_that_could_not_run(
     store.classify("test", QueueSpec("jobs"))
     Client(app).pause(queue="jobs", tenant="paused")
     queue = get_queue()
-    assert (get_minutes(queue.wait), get_minutes(queue.tenants["acme"].wait)) == (10, 10)
-    assert get_minutes(queue.tenants["capped"].wait) == 50
+    assert (get_minutes(queue.slot_wait), get_minutes(queue.tenants["acme"].wait)) == (10, 10)
+    assert get_minutes(queue.tenants["capped"].wait) == get_minutes(queue.wait) == 50
     assert queue.tenants["capped"].slot_wait == queue.tenants["paused"].wait == (0, False)
     Client(app).pause(queue="jobs")
     assert get_queue().wait == get_queue().tenants["capped"].wait == (0, False)

@@ -92,7 +92,7 @@ def test_the_list_shows_progress_and_yields(command):
     assert rows["running"].endswith("42 %; on web1")
     assert rows["yielded"].endswith("30.0 s  99 %; yielded")
     assert "29 %; due in" in rows["scheduled"]
-    assert rows["failed"].endswith("10 %; KeyError: no page")
+    assert rows["failed"].endswith("10 %; ran 0 ms; KeyError: no page")
     assert "%" not in rows["new"]
 
 
@@ -101,7 +101,7 @@ def test_only_the_size_of_a_state_is_shown(command):
     text, data = command("explain yielded"), command("explain yielded --json")
     assert "It yielded its slot 30.0 s ago at 99 %, and resumes from its checkpoint" in text
     assert f"progress   99 %\ncheckpoint {len(STATE)} bytes\n" in text
-    expected = {"progress": 0.999, "has_yielded": True, "checkpoint_bytes": 16, "attempts": 1}
+    expected = {"progress": 0.999, "has_yielded": True, "checkpoint_bytes": 16}
     assert json.loads(data)["job"].items() >= expected.items()
     assert STATE.decode() not in text + data
     assert base64.b64encode(STATE).decode() not in text + data

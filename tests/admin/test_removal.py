@@ -188,10 +188,10 @@ def test_all_data_is_removed_after_a_rollback_and_nothing_else(app, redis, use, 
     worker.stop()
     assert "jobs of import would be lost" in command("remove-data --force", exit_code=1)
     command("rollback")
-    assert "121 succeeded jobs" in command("remove-data --dry-run")
+    assert "a history of 121 jobs" in command("remove-data --dry-run")
     assert "This cannot be undone" in command("remove-data", exit_code=1)
     output = command("remove-data --force")
-    assert "121 succeeded jobs" in output
+    assert "a history of 121 jobs" in output
     assert "Skipped 1 key" in output
     assert set(redis.client.keys("*strategies*")) == foreign
     assert redis.client.llen(f"{prefix}import") == 4

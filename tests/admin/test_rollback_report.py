@@ -101,7 +101,7 @@ def test_a_rollback_names_all_that_stock_workers_ignore(app, send, make_worker, 
     assert [line.split(". ")[0].removeprefix("Stock workers ignore ") for line in lines] == [
         "0 jobs moved",
         "jobs keeps 1 failed job, which stock workers never remove",
-        "jobs keeps 2 succeeded jobs, which stock workers never remove",
+        "jobs keeps a history of 2 jobs, which stock workers never remove",
         "the limit of acme in all queues",
         "the limit of each tenant in all queues",
         "the limit of each tenant in jobs",

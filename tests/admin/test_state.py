@@ -41,7 +41,10 @@ def every_state(app, make_worker, send, command):
     def broken(name):
         raise KeyError
 
-    worker = make_worker(slots=2, strategies_fair_share=True, strategies_keep_succeeded=1)
+    worker = make_worker(slots=2, strategies_fair_share=True, strategies_keep_succeeded=3)
+    send("a", tenant="acme", task_id="cancelled")
+    command("jobs cancel cancelled --force")
+    send("a", tenant="acme", task_id="expired", expires=-1)
     command("pause --task late")
     send("a", tenant="acme", task_id="succeeded")
     send("a", task="broken", tenant="acme", task_id="failed")

@@ -197,8 +197,8 @@ class Model:
         self._holders: dict[str, Job] = {}
         #: When each id was last revoked.
         self.revoked: dict[str, int] = {}
-        #: The names of the succeeded jobs that each queue keeps, oldest first.
-        self.succeeded = defaultdict[str, list[str]](list)
+        #: The name and the state of each job that has joined a queue's history, oldest first.
+        self.history = defaultdict[str, list[tuple[str, str]]](list)
         #: The jobs that stay on a wait list during another waiter's head start. The simulation reads these from Redis.
         self.held_back: set[str] = set()
 

@@ -41,7 +41,10 @@ for _, ref in ipairs(redis.call('HKEYS', root .. 'records')) do
     local tenant = job.unsorted and ARGV[3] or (job.subqueue or ''):match('^[^' .. ARGV[3] .. ']*')
     expected[queue .. 'by_tenant ' .. tenant .. '\0' .. job.state .. '\0' .. job.member] = true
   end
-  if job.kind and job.kind ~= 'succeeded' then expected[queue .. job.kind .. ' ' .. job.member] = true end
+  if job.kind and job.kind ~= 'history' then expected[queue .. job.kind .. ' ' .. job.member] = true end
+  if job.state == 'cancelled' or job.state == 'expired' then
+    expected[queue .. job.state .. ' ' .. job.member] = true
+  end
   if job.kind then
     sizes[queue .. 'state ' .. job.kind] = (sizes[queue .. 'state ' .. job.kind] or 0) + job.size
   end
@@ -66,10 +69,17 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     for _, message in ipairs(redis.call('LRANGE', key, 0, -1)) do add(key, message) end
   elseif name == 'outbox' then
     for _, ref in ipairs(redis.call('LRANGE', key, 0, -1)) do refer(key, ref, 'outbox') end
-  elseif part == 'scheduled' or part == 'failed' or part == 'succeeded' then
+  elseif part == 'scheduled' or part == 'failed' then
     for _, member in ipairs(read_set(key)) do
       local job = refer(key, member:match(' (.*)$'), part)
       expect(job.member == member and job.queue == queue, member, 'in', key, 'differs from its record')
+    end
+  elseif part == 'history' then
+    for _, member in ipairs(read_set(key)) do
+      local ref = member:match(' (.*)$')
+      local state = (records[ref] or {}).state
+      local job = refer(key, ref, state, key .. ' ' .. tostring(state))
+      expect(job.member == member and job.kind == 'history', member, 'in', key, 'differs from its record')
     end
   elseif part and part:find('^jobs:') then
     for _, ref in ipairs(read_set(key)) do
@@ -94,14 +104,14 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
       end
     end
   elseif name == 'repeats' or name == 'failed_ids' or part == 'by_tenant'
-    or part == 'evictable' or part == 'protected' then
+    or part == 'evictable' or part == 'protected' or part == 'cancelled' or part == 'expired' then
     for _, member in ipairs(read_set(key)) do indexed[key .. ' ' .. member] = true end
   elseif part == 'unreported' then
     for _, ref in ipairs(read_set(key)) do
-      if not (records[ref] or {}).failure then refer(key, ref, 'cancelled') end
+      if not (records[ref] or {}).failure then refer(key, ref, 'unreported') end
     end
   elseif part == 'state' then
-    for _, kind in ipairs({'succeeded', 'evictable', 'protected'}) do
+    for _, kind in ipairs({'history', 'evictable', 'protected'}) do
       expect(tonumber(redis.call('HGET', key, kind .. '_bytes')) == sizes[key .. ' ' .. kind], 'wrong size of', kind)
     end
   elseif key:sub(-8) == ':running' then

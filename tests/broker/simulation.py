@@ -223,7 +223,7 @@ class Simulation:
         if previous := worker.deliveries.pop(slot, None):
             model.release(model.jobs.pop(previous.job.name), started=True)
             ack = previous.reservation.tag
-            self._succeed(previous.job)
+            self.add_to_history(previous.job)
         timers, delays = self._read_timers(), list[float]()
         plans = model.plans
         woken_for = self.queues[slot % len(self.queues)].name
@@ -346,10 +346,8 @@ class Simulation:
             if job.is_cancelled:
                 self.end_as_cancelled(job)
 
-    def _succeed(self, job: Job) -> None:
-        if self.keep_succeeded:
-            kept = self.model.succeeded[job.queue]
-            kept[:] = [*kept, job.name][-self.keep_succeeded :]
+    def add_to_history(self, job: Job, state: str = "succeeded") -> None:
+        self.model.history[job.queue].append((job.name, state))
 
     def read_head_starts(self, fetched: Job | None = None) -> None:
         """Note the jobs that may have had to let another waiter go first, and check that such a wait is short."""
@@ -623,10 +621,17 @@ class Simulation:
 
     def ack(self, worker: Worker, slot: int, *, has_succeeded: bool = False) -> None:
         started = worker.deliveries[slot].started_at is not None
-        call = partial(self.store.ack, started=started, stats_entry=SUCCESS * has_succeeded)
+        call = partial(
+            self.store.ack,
+            started=started,
+            stats_entry=SUCCESS * has_succeeded,
+            discarded_as=None if started else RecordState.EXPIRED,
+        )
         job = self.model.jobs.pop(self._settle(worker, slot, call).name)
         if has_succeeded:
-            self._succeed(job)
+            self.add_to_history(job)
+        elif job.is_cancelled or not started:
+            self.add_to_history(job, "cancelled" if job.is_cancelled else "expired")
 
     def schedule(self, worker: Worker, slot: int, due_at: int, *, keep_position: bool) -> None:
         is_ordered = bool(worker.deliveries[slot].reservation.sequence_id)
@@ -890,7 +895,7 @@ class Simulation:
         late = [each for each in detached if self.random.random() < 0.5]
         for delivery in late:
             assert self.send(partial(self.store.ack, delivery.reservation.tag, stats_entry=SUCCESS))
-            self._succeed(delivery.job)
+            self.add_to_history(delivery.job)
             del self.model.jobs[delivery.job.name]
         self.advance_clock(1)
         recovered = self.store.unregister(worker.id, only_if_stale=True)
@@ -906,7 +911,7 @@ class Simulation:
         """Check that each message is in exactly one place, the right one, and that counts and wakeups are right."""
         self.end_cancelled_jobs()
         snapshot, jobs = self.store.take_snapshot(), self.model.jobs
-        snapshot = self._check_succeeded(snapshot)
+        snapshot = self._check_history(snapshot)
         found, expected = Counter(name for name, _ in snapshot.messages), Counter(jobs.keys())
         assert found == expected, f"lost {list(expected - found)}, surplus {list(found - expected)}"
         for name, key in snapshot.messages:
@@ -929,17 +934,22 @@ class Simulation:
         self._check_loads(snapshot)
         self._check_backlog(snapshot)
 
-    def _check_succeeded(self, snapshot: Snapshot) -> Snapshot:
-        """Check that each queue keeps its newest succeeded jobs, and return the snapshot without them."""
+    def _check_history(self, snapshot: Snapshot) -> Snapshot:
+        """Check that each queue keeps its newest jobs that have not failed, and return the snapshot without them."""
         messages = snapshot.messages
         for queue in self.model.options:
             key = self.store.keys.job_set(queue, RecordState.SUCCEEDED)
-            kept, expected = (
-                [name for name, at in messages if at == key],
-                self.model.succeeded[queue],
+            kept = [(name, at.rpartition(" ")[2]) for name, at in messages if at.startswith(key)]
+            ended = self.model.history[queue]
+            assert len(kept) == min(len(ended), self.keep_succeeded), (
+                f"{queue} keeps {kept} of {ended}"
             )
-            assert kept == expected, f"{queue} keeps {kept}, not {expected}"
-            messages = [each for each in messages if each[1] != key]
+            assert set(kept) <= set(ended), f"{queue} keeps {kept} of {ended}"
+            # A cancelled job joins when it is reported, but is dated back to its end.
+            newest = [job for job in kept if job[1] != "cancelled"][::-1]
+            expected = [job for job in ended if job[1] != "cancelled"][::-1]
+            assert newest == expected[: len(newest)], f"{queue} keeps {kept} of {ended}"
+            messages = [message for message in messages if not message[1].startswith(key)]
         return snapshot._replace(messages=messages)
 
     def follow_kombu_lists(self, snapshot: Snapshot) -> None:

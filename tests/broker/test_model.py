@@ -83,11 +83,11 @@ CLAIMS = [
 #: The keys without an expiry, and the fields of a queue's state, that may outlast all jobs and workers.
 PERMANENT_KEYS = (
     r"layout|epoch|revoked|queues|overrides|records|messages|repeats|failed_ids|kept_bytes:\w+"
-    r"|\{\w+\}:(state|marker|failed|succeeded|by_tenant|evictable|protected)"
+    r"|\{\w+\}:(state|marker|failed|history|cancelled|expired|by_tenant|evictable|protected)"
 )
 PERMANENT_FIELDS = (
     r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
-    r"|priorities|(succeeded|evictable|protected)_bytes"
+    r"|priorities|(history|evictable|protected)_bytes"
 )
 
 #: The simulation replaces the time itself.
@@ -432,6 +432,7 @@ class RandomRun(LongJobSimulation):
     def confirm_cancellation(self, cancelled: CancelledJob) -> None:
         """Confirm a report, and keep the call to be repeated when another job may have the same reference."""
         name = get_name(cancelled.message)
+        self.add_to_history(self.model.jobs[name], "cancelled")
         assert self.model.jobs.pop(name).state is State.CANCELLED
         self.sent_calls.append(partial(self.store.confirm_report, cancelled))
         self.store.confirm_report(cancelled)
@@ -573,7 +574,7 @@ class RandomRun(LongJobSimulation):
         job = self.random.choice(jobs)
         self.log("cancel", job)
         claimed_until = self.model.now // 1000 + 1
-        call = partial(cancel_jobs, self.store, [Edit(self.locate(job))], claimed_until)
+        call = partial(cancel_jobs, self.store, [Edit(self.locate(job))], claimed_until, "ann")
         self.sent_calls.append(call)
         [(effect, ended)] = call()
         self.note_cancel(job)

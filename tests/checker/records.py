@@ -30,7 +30,7 @@ return found
 #: The keys in which each member belongs to one record.
 MEMBER_KEYS = (
     r"messages|repeats|failed_ids|outbox|"
-    r"\{.+\}:(scheduled|failed|succeeded|evictable|protected|unreported|by_tenant|jobs:.*)"
+    r"\{.+\}:(scheduled|failed|history|cancelled|expired|evictable|protected|unreported|by_tenant|jobs:.*)"
 )
 
 
@@ -84,13 +84,13 @@ def _list_needed(reference: str, record: dict[str, Any]) -> Iterator[Entry]:
         yield f"worker:{record['tag'].rsplit(':', 2)[0]}", f"{record['tag']} {reference}"
     elif state == "outbox":
         yield "outbox", reference
-    elif state == "cancelled":
+    elif state == "unreported":
         yield f"{queue}:unreported", reference
     else:
         member = f"{record['member'].partition(' ')[0]} {reference}"
         tenant = ID_SEPARATOR if record.get("unsorted") else _get_tenant(record.get("subqueue", ""))
         yield f"{queue}:by_tenant", f"{tenant}\0{state}\0{member}"
-        for name in {state, record.get("kind", state)}:
+        for name in {state, record.get("kind", state)} - {"succeeded"}:
             yield f"{queue}:{name}", member
 
 

@@ -21,9 +21,10 @@ from tests.checker.operator import Operator
 from tests.checker.records import find_inconsistencies
 from tests.checker.workload import EARLIER_RESULT, TIMEOUT, Workload
 
-#: The keys of failed and succeeded jobs.
+#: The keys of finished jobs.
 KEPT_JOB_KEYS = (
-    r"records|messages|repeats|failed_ids|\{\w+\}:(failed|succeeded|evictable|protected|by_tenant)"
+    r"records|messages|repeats|failed_ids|"
+    r"\{\w+\}:(failed|history|cancelled|expired|evictable|protected|by_tenant)"
 )
 #: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
 PERMANENT_KEYS = (
@@ -190,12 +191,14 @@ def _record_inconsistencies(cluster: Cluster) -> None:
 
 
 def _record_remaining_jobs(cluster: Cluster, client: Any) -> None:
-    """Record the jobs that are kept as succeeded, and as leftovers those that have not finished."""
+    """Record the jobs that are in the history, and as leftovers those that have not finished."""
     for key in client.keys("*strategies:records"):
         for reference, encoded in client.hgetall(key).items():
             record, job_id = json.loads(encoded), reference.partition("\0")[0]
             if record["state"] == "succeeded":
                 cluster.journal.record("succeeded", job=job_id, text=record["queue"])
+            elif record["state"] in ("cancelled", "expired"):
+                cluster.journal.record("discarded", job=job_id, text=record["queue"])
             elif record["state"] != "failed":
                 cluster.journal.record("leftover", job=job_id, text=f"{job_id} {record['state']}")
 

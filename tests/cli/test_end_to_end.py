@@ -29,7 +29,7 @@ def test_a_noisy_tenant_can_be_found_and_stopped(fair_share, command, send, make
     output = command("status")
     assert re.search(r"^jobs +2 +0 +0 +0 +2 +0 +1 ", output, re.MULTILINE), output
     assert re.search(
-        rf"^{worker.name} .* 2 of 2 busy  prefork  priority  jobs$", output, re.MULTILINE
+        rf"^{worker.name} .* 2 of 2 busy  prefork  priority  jobs +[0-9.]+$", output, re.MULTILINE
     )
     assert re.search(
         r"^whale +2 +0 +0 +2 +[\d.]+ m?s +1$", command("tenants --queue jobs"), re.MULTILINE

@@ -16,7 +16,17 @@ SLOTS = 3
 #: The countdown of a scheduled job or a retry, in seconds.
 DELAY = 3600
 
-State = Literal["pending", "running", "failed", "succeeded"]
+State = Literal["pending", "running", "failed", "succeeded", "cancelled", "expired"]
+HISTORY_STATES: tuple[State, ...] = ("succeeded", "cancelled", "expired")
+#: How a run ends, by the ending of a job that is not cancelled.
+OUTCOMES = {
+    "return": "succeeded",
+    "checkpoint": "succeeded",
+    "raise": "failed",
+    "retry": "retried",
+    "requeue": "requeued",
+    "crash": "lost",
+}
 
 
 @dataclass(eq=False)
@@ -43,6 +53,10 @@ class Job:
     holds_unique_key: bool = False
     #: Whether its queue was deleted before a worker could send ``task_revoked``.
     may_go_unannounced: bool = False
+    has_expired: bool = False
+    #: How each attempt has ended.
+    outcomes: list[str] = field(default_factory=list)
+    cancelled_by: str = "revoke()"
 
     def __post_init__(self) -> None:
         self.published_at = time.time()
@@ -119,6 +133,8 @@ class Model:
         job.holds_unique_key = False
 
     def end_as_cancelled(self, job: Job) -> None:
+        if job.outcomes[-1:] == ["running"]:
+            job.outcomes[-1] = "cancelled"
         self.mark_cancelled(job)
         self.jobs.remove(job)
         self.unannounced.append(job)
@@ -140,6 +156,9 @@ class Model:
 
     def end_run(self, job: Job, ending: str) -> None:
         """Apply one of the project's ``ENDINGS`` to a running job, or ``crash`` for the death of its worker."""
+        is_requeued = ending == "crash" and job.task == "durable"
+        if not job.is_cancelled or ending == "return" or is_requeued:
+            job.outcomes[-1] = OUTCOMES.get(ending, "")
         if job.is_cancelled and ending != "return":
             self.end_as_cancelled(job)
         elif ending in ("return", "checkpoint"):
@@ -151,7 +170,7 @@ class Model:
             self.signals["task_retry", job.number] += 1
         elif ending == "ignore":
             self.jobs.remove(job)
-        elif ending == "requeue" or (ending == "crash" and job.task == "durable"):
+        elif ending == "requeue" or is_requeued:
             job.state = "pending"
         else:
             self._fail(job)
@@ -197,20 +216,24 @@ class Model:
         assert job.state == "pending", f"{job} has started again"
         assert not self._must_wait(job), f"{job} has started too early"
         job.state = "running"
+        job.outcomes.append("running")
 
     def _announce(self, job: Job) -> None:
         if job in self.unannounced:
             self.unannounced.remove(job)
+            self.jobs.append(job)
         else:
             assert job.state == "pending", f"{job} was revoked"
             assert self._is_doomed(job), f"{job} was dropped, although nobody has cancelled it"
-            self.jobs.remove(job)
         self.store_result(job, "REVOKED")
         if job.next_step and job.is_cancelled:
             self.store_result(job.next_step, "REVOKED")
+        job.state = "expired" if job.has_expired and not job.is_cancelled else "cancelled"
+        job.is_cancelled = job.holds_unique_key = False
+        job.next_step = None
 
     def _is_doomed(self, job: Job) -> bool:
-        return job.is_cancelled or job.id in self.remembered_ids
+        return job.is_cancelled or job.has_expired or job.id in self.remembered_ids
 
     def _get_group(self, job: Job, state: State) -> list[Job]:
         conditions = {"tenant": job.tenant, "queue": job.queue}

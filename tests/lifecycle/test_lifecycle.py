@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from contextlib import ExitStack, closing
+from datetime import datetime, timezone
 from functools import partial
 from itertools import count
 
@@ -27,7 +28,8 @@ from hypothesis.stateful import (
 from kombu import Queue
 
 from celery_strategies import Client, JobSelector, setup
-from tests.lifecycle.model import DELAY, SLOTS, Job, Model
+from celery_strategies.broker.constants import MAX_RUNS
+from tests.lifecycle.model import DELAY, HISTORY_STATES, SLOTS, Job, Model
 from tests.lifecycle.project import ENDINGS, TASKS, Project
 from tests.support.in_process import InProcessWorker
 
@@ -127,11 +129,24 @@ class Lifecycle(RuleBasedStateMachine):
             signature.apply_async()
         self.model.publish(job, countdown or 0)
 
+    @rule(tenant=st.sampled_from(TENANTS))
+    def publish_expired_job(self, tenant):
+        """It has an id of its own, because Celery revokes the id of a job that has expired."""
+        number = next(self.numbers)
+        job = Job(number, f"late-{number}", "durable", tenant if self.has_tenants else None, "jobs")
+        job.has_expired = True
+        self.get_signature(job).apply_async(expires=datetime(2020, 1, 1, tzinfo=timezone.utc))
+        self.model.publish(job)
+
     @precondition(lambda self: self.model.jobs)
     @rule(index=indexes, tenant=st.sampled_from((None, *TENANTS)))
     def publish_again(self, index, tenant):
         job = self.pick(index)
-        call = {"task_id": job.id, "task": job.task, "tenant": tenant or job.tenant}
+        call = {
+            "task_id": IDS[0] if job.has_expired else job.id,
+            "task": job.task,
+            "tenant": tenant or job.tenant,
+        }
         self.publish({**call, "shape": "plain"})
 
     @precondition(lambda self: self.model.select({}, "running"))
@@ -266,6 +281,8 @@ class Lifecycle(RuleBasedStateMachine):
         result = self.run_command(command, conditions, pending + running)
         assert result.terminated == (len(running) if terminate else 0)
         assert result.running == len(running) - result.terminated
+        for job in pending + running:
+            job.cancelled_by = self.client.actor.user
         for job in running:
             self.model.mark_cancelled(job)
         for job in pending + running if terminate else pending:
@@ -333,7 +350,7 @@ class Lifecycle(RuleBasedStateMachine):
     @rule(index=indexes, fields=fields)
     def delete(self, index, fields):
         conditions = self.aim(index, fields)
-        jobs = self.model.select(conditions, "pending", "failed", "succeeded")
+        jobs = self.model.select(conditions, "pending", "failed", *HISTORY_STATES)
         skipped = ["running"] * len(self.model.select(conditions, "running"))
         self.run_command(self.client.delete, conditions, jobs, skipped)
         for job in jobs:
@@ -431,18 +448,31 @@ class Lifecycle(RuleBasedStateMachine):
             for job in self.model.unannounced:
                 job.may_go_unannounced |= job.queue == "jobs"
             listed = set(map(describe, self.list_jobs()))
-            for job in self.model.select({"queue": "jobs"}, "succeeded"):
+            for job in self.model.select({"queue": "jobs"}, *HISTORY_STATES):
                 if describe(job) not in listed:
                     self.model.jobs.remove(job)
 
     def check_list(self):
         jobs = self.list_jobs()
         assert sorted(map(describe, jobs)) == sorted(map(describe, self.model.jobs))
+        self.check_stories(jobs)
         superseded = {describe(job) for job in jobs if job.is_superseded}
         for job in self.model.select({}, "failed"):
             assert job.is_superseded in (None, describe(job) in superseded)
             job.is_superseded = describe(job) in superseded
         return jobs
+
+    def check_stories(self, jobs):
+        by_description = {describe(job): job for job in self.model.jobs}
+        for job in jobs:
+            expected = by_description[describe(job)]
+            runs = [(run.attempt, run.outcome) for run in job.runs]
+            assert runs == list(enumerate(expected.outcomes, 1))[-MAX_RUNS:]
+            assert job.attempts == len(expected.outcomes)
+            if expected.id != STEP_ID:
+                assert job.first_sent_at == pytest.approx(expected.published_at, abs=0.01)
+            if expected.state == "cancelled":
+                assert job.cancelled_by == expected.cancelled_by
 
     def check_counts(self, listed):
         snapshot = self.client.get_snapshot()

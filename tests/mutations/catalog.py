@@ -148,7 +148,7 @@ MUTATIONS = {
         "broker/lua/subqueues/_subqueues.lua", " or jobs.has_changes(job)"
     ),
     "succeeded-jobs-pile-up": Mutation(
-        "broker/lua/finished/_finished.lua", "'succeeded', info.keep_succeeded", "'succeeded'"
+        "broker/lua/finished/_history.lua", "is_full = count > settings.max_jobs", "is_full = false"
     ),
     "edit-leaves-placeholders": Mutation("broker/lua/admin/edit_jobs.lua", "edits.close_gaps()"),
     "stopping-worker-strands-job": Mutation(

@@ -56,7 +56,7 @@ def test_a_revoke_ends_a_scheduled_job_in_a_queue_that_only_workers_know(
     with Celery(broker=redis.url, set_as_current=False) as other:
         setup(other)
         other.control.revoke("later")
-    assert [record.id for record in get_records(redis, "cancelled")] == ["later"]
+    assert [record.id for record in get_records(redis, "unreported")] == ["later"]
 
 
 def test_a_revoke_is_stored_on_a_full_redis(app, redis, get_revoked):

@@ -259,8 +259,8 @@ def _find_waiters(queue: Queue, now: float, ages: list[float]) -> Iterator[Waite
     # Until its rate allowed a start, a job was not waiting for a slot.
     since_rate = now - queue.limit.available_at
     if not queue.has_tenants:
-        if queue.wait and queue.wait.seconds:
-            yield Waiter(None, queue.name, min(queue.wait.seconds, since_rate))
+        if queue.slot_wait and queue.slot_wait.seconds:
+            yield Waiter(None, queue.name, min(queue.slot_wait.seconds, since_rate))
         return
     for name, tenant in queue.tenants.items():
         if tenant.slot_wait and (seconds := tenant.slot_wait.seconds):

@@ -62,7 +62,7 @@ def run_checks(app: Celery) -> list[Finding]:
         app: The Celery app.
 
     Returns:
-        The problems that are not silenced, errors first. An unusable broker is a finding, not an exception.
+        The problems that are not silenced, most urgent first. An unusable broker is a finding, not an exception.
     """
     return Checker(app).run()
 
@@ -79,7 +79,7 @@ class Checker:
         self.silenced_count = 0
 
     def run(self, snapshot: Snapshot | None = None) -> list[Finding]:
-        """Return the problems, errors first. Without a snapshot, take one, and also run the probes."""
+        """Return the problems, most urgent first. Without a snapshot, take one, and also run the probes."""
         of_app, found = self._app_findings, list[Finding]()
         try:
             with connect(self.app) as store:
@@ -94,8 +94,7 @@ class Checker:
         found = list(dict.fromkeys(found + of_app))
         shown = remove_silenced(found, self.settings)
         self.silenced_count = len(found) - len(shown)
-        # What concerns a queue, a tenant or a task is more urgent than a lasting matter of configuration.
-        return sorted(shown, key=lambda each: (not each.is_error, not each.target))
+        return sorted(shown, key=lambda finding: finding.sort_key)
 
     @cached_property
     def _app_findings(self) -> list[Finding]:

@@ -35,10 +35,10 @@ def check_queues(snapshot: Snapshot) -> Iterator[Finding]:
             )
             yield Finding("starvation", message, STARVATION_REMEDY.format(queue=queue.name))
         yield from _check_stopped(queue)
-        is_late = queue.wait and queue.wait.seconds >= LONG_WAIT
+        is_late = queue.slot_wait and queue.slot_wait.seconds >= LONG_WAIT
         if is_late and not queue.limit.get_capacity(snapshot.now):
             message = (
-                f"{queue.name} is at its limit, and a job has waited {format_wait(queue.wait)}"
+                f"{queue.name} is at its limit, and a job has waited {format_wait(queue.slot_wait)}"
             )
             hint = "add slots or raise the percentage" if queue.limit.percent else "raise the limit"
             yield Finding.warning("quota", message, hint)

@@ -21,13 +21,14 @@ from celery_strategies.admin.models import CancelResult, Job, JobSelector
 from celery_strategies.admin.snapshot import UNFINISHED_STATES, JobState
 from celery_strategies.broker.connection import ResponseError, is_out_of_memory
 from celery_strategies.broker.constants import DERIVED_ID_PREFIX, TERMINATE_COMMAND
-from celery_strategies.broker.models import CancelEffect, CancelledJob, DeliveryTag
+from celery_strategies.broker.models import CancelEffect, CancelledJob, DeliveryTag, HistorySettings
 from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.broker.operations.editing import Edit, cancel_jobs
 from celery_strategies.broker.operations.workers import Worker, get_workers
 from celery_strategies.execution.cancellation import announce_cancellation, store_cancellation
-from celery_strategies.execution.failures import read_request
+from celery_strategies.execution.failures import get_private_tasks, read_request
 from celery_strategies.partitions import PartitionStore
+from celery_strategies.settings import read_settings
 
 logger = logging.getLogger(__name__)
 
@@ -136,7 +137,12 @@ class Cancellation(Operation):
     def _apply_batch(self, store: PartitionStore, batch: Sequence[tuple[Job, Edit]]) -> list[bool]:
         self._reporter.import_tasks(job for job, _ in batch)
         claimed_until = None if self._reporter.has_failed else time.time() + CLAIM_SECONDS
-        replies = cancel_jobs(store, [edit for _, edit in batch], claimed_until)
+        replies = cancel_jobs(
+            store,
+            [edit for _, edit in batch],
+            claimed_until,
+            self._actor.user or self._actor.interface,
+        )
         results = []
         for (job, _), (effect, ended) in zip(batch, replies, strict=True):
             is_cancelled = effect is not CancelEffect.MISSED
@@ -244,6 +250,7 @@ class Reporter:
 
     def __init__(self, app: Celery, warnings: Counter[str]) -> None:
         self._app = app
+        self._settings = read_settings(app.conf)[0]
         self._warnings = warnings
         self._has_imported = False
         #: Whether the result backend has raised. It is not tried again, since each attempt may take a timeout.
@@ -258,7 +265,7 @@ class Reporter:
             import_task_names(self._app)
 
     def report(self, store: PartitionStore, job: CancelledJob) -> None:
-        """Report a job, and delete its record."""
+        """Report a job, and then delete its record or add it to the history."""
         if (verified := read_request(self._app, job.message)) is None:
             self._warnings[
                 "left for a worker to report, because this app cannot read the body"
@@ -272,7 +279,14 @@ class Reporter:
                 "left for a worker to report, because the result backend has failed"
             ] += 1
         else:
-            store.confirm_report(job)
+            store.confirm_report(job, history=self._get_history_settings(verified[1].task))
+
+    def _get_history_settings(self, task: str) -> HistorySettings:
+        """Return how the app keeps a cancelled job. A task that it does not know may be a private one."""
+        private = get_private_tasks(self._app) | ({task} - self._app.tasks.keys())
+        return HistorySettings(
+            self._settings.keep_succeeded, sorted(private), self._settings.tenant_header
+        )
 
     def close(self) -> None:
         """Try the postponed results once more, and announce their jobs in any case."""

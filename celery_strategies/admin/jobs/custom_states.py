@@ -12,10 +12,10 @@ import math
 import sys
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from celery import Celery, states
 from celery.backends.base import DisabledBackend
@@ -27,6 +27,8 @@ from celery_strategies.upstream import app as upstream
 from celery_strategies.utils import is_number
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 #: The most jobs for which one call reads the backend, and the most seconds for which it waits.
 MAX_READS, READ_TIMEOUT = 200, 3
@@ -79,12 +81,22 @@ def _add_report(job: Job, report: Report | None) -> Job:
 
 def read_reports(app: Celery, task_ids: list[str], timeout: float = math.inf) -> dict[str, Report]:
     """Return the reports that could be read in time."""
+    return read_backend(app, task_ids, parse_report, timeout)
+
+
+def read_backend(
+    app: Celery,
+    task_ids: list[str],
+    parse: Callable[[Mapping[str, Any]], T],
+    timeout: float = math.inf,
+) -> dict[str, T]:
+    """Return what *parse* makes of the backend's record of each id that could be read in time."""
     if not task_ids or not (app.backend_cls or app.conf.result_backend):
-        return dict.fromkeys(task_ids, Report())
+        return dict.fromkeys(task_ids, parse({}))
     for read in threading.enumerate():
         if isinstance(read, _Read) and read.app is app and time.monotonic() >= read.overdue_at:
             return {}  # The backend hangs. Each further caller would wait, and leave a thread behind.
-    read = _Read(app, task_ids)
+    read = _Read(app, task_ids, parse)
     read.start()
     try:
         read.join(min(timeout, READ_TIMEOUT))
@@ -95,15 +107,18 @@ def read_reports(app: Celery, task_ids: list[str], timeout: float = math.inf) ->
     return dict(read.reports)
 
 
-class _Read(threading.Thread):
+class _Read(threading.Thread, Generic[T]):
     """Reads the backend for a waiting caller. Backends have no common timeout, and that of Redis is two minutes."""
 
-    def __init__(self, app: Celery, task_ids: list[str]) -> None:
+    def __init__(
+        self, app: Celery, task_ids: list[str], parse: Callable[[Mapping[str, Any]], T]
+    ) -> None:
         super().__init__(name="strategies-custom-states", daemon=True)
         self.app, self._task_ids = app, task_ids
+        self._parse = parse
         #: The caller's backend, if it has one. Creating one may already connect, so that is left to this thread.
         self.backend: Any = upstream.get_existing_backend(app)
-        self.reports: dict[str, Report] = {}
+        self.reports: dict[str, T] = {}
         self.overdue_at, self.is_abandoned = time.monotonic() + READ_TIMEOUT, threading.Event()
 
     def run(self) -> None:
@@ -124,13 +139,13 @@ class _Read(threading.Thread):
             self.backend = self.app.backend
         # With rpc://, states are messages to the job's producer. A read would take them from this process's queue.
         if isinstance(self.backend, DisabledBackend | RPCBackend):
-            self.reports = dict.fromkeys(self._task_ids, Report())
+            self.reports = dict.fromkeys(self._task_ids, self._parse({}))
             return
         for task_id in self._task_ids[:MAX_READS]:
             if self.is_abandoned.is_set():
                 return
             try:
-                self.reports[task_id] = parse_report(
+                self.reports[task_id] = self._parse(
                     self.backend.get_task_meta(task_id, cache=False)
                 )
             except Exception:  # It may concern only this job, whose metadata cannot be decoded.

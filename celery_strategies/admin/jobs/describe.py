@@ -5,12 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 from celery_strategies.admin.messages import MessageSummary, summarize_message
-from celery_strategies.admin.models import Job, JobFailure
+from celery_strategies.admin.models import Job, JobFailure, JobRun
 from celery_strategies.admin.snapshot import FINISHED_STATES, JobState
 from celery_strategies.broker.constants import REVOKED_FIELD
-from celery_strategies.broker.models import FailureCause, JobRecord
+from celery_strategies.broker.models import (
+    EarlierRuns,
+    Envelope,
+    FailureCause,
+    JobRecord,
+    RecordState,
+    RunOutcome,
+)
 from celery_strategies.broker.operations.browse import StoredJob, parse_envelope
-from celery_strategies.errors import StrategiesError
+from celery_strategies.errors import StrategiesError, truncate_line
+from celery_strategies.publishing.workflows import read_workflow_id
 
 #: The exception that Celery's failure path stores for a job that has not raised one itself.
 ERRORS_BY_CAUSE = {
@@ -36,17 +44,17 @@ def describe_job(
     fields: dict[str, Any] = {
         "tenant": summary.get_tenant(tenant_header),
         "priority": stored.job_list.priority if stored.job_list else None,
-        "attempts": summary.retries,
         "eta": summary.eta,
         "worker": worker,
         "is_revoked": REVOKED_FIELD in envelope,
-        "last_error": summary.last_error,
     }
     if stored.record:
-        fields |= _describe_record(stored.record, summary, state)
+        fields |= _describe_record(stored.record, state)
+    fields |= _describe_runs(read_runs(envelope, stored.record, worker), stored.record, state)
     return Job(
         id=job_id,
         root_id=str(summary.headers.get("root_id") or "") or summary.task_id,
+        workflow_id=read_workflow_id(envelope) or summary.task_id,
         group_id=str(summary.headers.get("group") or "") or None,
         task=summary.task,
         queue=queue,
@@ -60,7 +68,7 @@ def describe_job(
     )
 
 
-def _describe_record(record: JobRecord, summary: MessageSummary, state: JobState) -> dict[str, Any]:
+def _describe_record(record: JobRecord, state: JobState) -> dict[str, Any]:
     """Return the fields of a job that come from its record."""
     stored = record.fields
     fields: dict[str, Any] = {
@@ -69,21 +77,89 @@ def _describe_record(record: JobRecord, summary: MessageSummary, state: JobState
     }
     if tenant := record.subqueue.tenant:  # A message that is kept without its body has none.
         fields |= {"tenant": tenant}
+    if state is JobState.CANCELLED or "cancelled" in stored:
+        fields["cancelled_by"] = stored.get("cancelled_by", "revoke()")
     if state is JobState.SCHEDULED:
         return {**fields, "eta": record.time}
-    if state is JobState.RUNNING:
-        return {**fields, "attempts": summary.retries + 1, "started_at": record.tag.fetched_at}
     if state not in FINISHED_STATES:
         return fields
     failure = _describe_failure(stored["failure"], record.time) if "failure" in stored else None
     return {
         **fields,
-        "attempts": summary.retries + (failure is None or failure.has_run),
         "worker": stored.get("worker"),
         "failure": failure,
         "is_superseded": failure is not None and "superseded" in stored,
         "finished_at": record.time,
-        "last_error": None,
+    }
+
+
+def read_runs(
+    envelope: Envelope, record: JobRecord | None, worker: str | None = None
+) -> EarlierRuns:
+    """Return a job's earlier runs, and the one in which it has failed or succeeded, or is running on *worker*."""
+    runs = EarlierRuns.read(envelope)
+    if record is None:
+        return runs
+    if record.state is RecordState.RUNNING:
+        return runs.add(
+            record.tag.fetched_at, 0, worker or record.tag.worker_id, RunOutcome.RUNNING.value
+        )
+    failure = record.fields.get("failure")
+    if not (failure["started"] if failure else record.state is RecordState.SUCCEEDED):
+        return runs
+    outcome = RunOutcome.SUCCEEDED
+    error = None
+    if failure:
+        outcome = RunOutcome.LOST if failure.get("is_lost") else RunOutcome.FAILED
+        described = _describe_failure(failure, record.time)
+        error = truncate_line(f"{described.error}: {described.reason}".removesuffix(": "))
+    # Redis may have heard of the end much later, as after an outage.
+    duration = min(
+        record.time - record.tag.fetched_at, float(record.fields.get("run_time_us", "inf")) / 1e6
+    )
+    return runs.add(
+        record.tag.fetched_at, duration, record.fields.get("worker", ""), outcome.value, error
+    )
+
+
+def _describe_runs(
+    earlier: EarlierRuns, record: JobRecord | None, state: JobState
+) -> dict[str, Any]:
+    """Return the fields of a job that come from the result of :func:`read_runs`."""
+    ended = [run for run in earlier.runs if run.outcome != RunOutcome.YIELDED]
+    attempt = earlier.attempts - len(ended) + 1
+    runs = []
+    for run in earlier.runs:
+        run_time = None if run.outcome in (RunOutcome.RUNNING, RunOutcome.LOST) else run.duration
+        runs.append(
+            JobRun(attempt, run.wait, run.started_at, run_time, run.worker, run.outcome, run.error)
+        )
+        attempt += run.outcome != RunOutcome.YIELDED
+    fields = {
+        "runs": tuple(runs),
+        "attempts": earlier.attempts,
+        "first_sent_at": earlier.first_sent_at,
+    }
+    if not runs:
+        return fields
+    last = runs[-1]
+    fields["attempts"] = last.attempt
+    if state in FINISHED_STATES:
+        # The slot's own figure also covers the runs of the attempt that are no longer kept.
+        measured = record and record.fields.get("run_time_us")
+        total = sum(run.run_time or 0 for run in runs if run.attempt == last.attempt)
+        run_time = int(measured) / 1e6 if measured else None if last.run_time is None else total
+        return {
+            **fields,
+            "started_at": last.started_at,
+            "run_time": run_time,
+            "worker": last.worker,
+        }
+    errors = [run.error for run in ended if run.outcome != RunOutcome.RUNNING]
+    return {
+        **fields,
+        "started_at": last.started_at if last.outcome == RunOutcome.RUNNING else None,
+        "last_error": errors[-1] if errors else None,
     }
 
 
@@ -104,6 +180,6 @@ def _describe_checkpoint(summary: MessageSummary, state: JobState) -> dict[str, 
         "checkpoint_bytes": len(checkpoint.state.rstrip("=")) * 3 // 4 or None,
     }
     # A job that has just resumed still has the checkpoint of its yield.
-    if checkpoint.has_yielded and state not in (JobState.RUNNING, JobState.FAILED):
-        fields.update(has_yielded=True, yielded_at=summary.due_at, attempts=summary.retries + 1)
+    if checkpoint.has_yielded and state not in (JobState.RUNNING, *FINISHED_STATES):
+        fields.update(has_yielded=True, yielded_at=summary.due_at)
     return fields

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from celery_strategies.admin.models import Job
 from celery_strategies.broker.constants import FIRST_SENT_AT_PROPERTY, SENT_AT_PROPERTY
+from celery_strategies.broker.models.messages import count_retries, get_section
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.store import Store
@@ -28,10 +29,11 @@ def mark_revoked(store: Store, jobs: Sequence[Job]) -> list[Job]:
 
 def is_revoked(store: Store, job: Job, revoked_at: float) -> bool:
     """Return whether the revoke of a job's id, at a Unix time in seconds, covers the job."""
-    properties = parse_envelope(job.stored.raw).get("properties")
-    if not isinstance(properties, dict):
-        return False
-    if is_number(first_sent_at := properties.get(FIRST_SENT_AT_PROPERTY)) and not job.attempts:
+    envelope = parse_envelope(job.stored.raw)
+    properties = get_section(envelope, "properties")
+    if is_number(first_sent_at := properties.get(FIRST_SENT_AT_PROPERTY)) and not count_retries(
+        envelope
+    ):
         return first_sent_at < revoked_at
     sent_at = properties.get(SENT_AT_PROPERTY)
     horizon = queries.get_revoke_horizon(store, job.queue)

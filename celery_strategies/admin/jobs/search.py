@@ -56,6 +56,8 @@ SUBQUEUES_PER_READ = 100
 #: The most keys that a search for ids scans for the queues that only producers know, unless it is thorough.
 MAX_KEYS_FOR_IDS = 2000
 UUID_PATTERN = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+#: The first characters of such an id.
+SHORT_ID_PATTERN = re.compile(r"[0-9a-f]{4}[0-9a-f-]{0,31}")
 
 
 class Search:
@@ -144,6 +146,15 @@ class Search:
         """Yield the selected jobs in the order that ``JobPage.jobs`` documents, unless they are selected by id."""
         if self.selector.ids:
             yield from self.locate(self.selector.ids)
+            return
+        if prefix := self.selector.id_prefix:
+            for part in self.parts:
+                found = part.find_by_prefix(self.queues, prefix)
+                yield from (
+                    job
+                    for job in found
+                    if job.state in FINISHED_STATES or not self.ignores(job.queue)
+                )
             return
         yield from self.iter_running()
         for part, queue in self.places:
@@ -289,9 +300,27 @@ class StoreSearch:
         for first, second, raw in list(replies):
             if isinstance(first, int):
                 listed[raw] = StoredJob(raw, lists[first][0], None, lists[first][1], second)
-            elif (record := JobRecord.parse(first, second, raw)).state is not RecordState.CANCELLED:
+            elif (
+                record := JobRecord.parse(first, second, raw)
+            ).state is not RecordState.UNREPORTED:
                 found.append(self._place(record))
         return self.select(found + _having_ids(listed.values(), task_ids))
+
+    def find_by_prefix(self, queues: Iterable[str], prefix: str) -> Iterator[Job]:
+        """Yield the selected jobs whose id has a prefix. Kombu's lists have to be read whole."""
+        seen = set[bytes]()
+        for references in self.reader.scan_references(prefix):
+            records = self.reader.read_records(sorted(set(references) - seen))
+            seen.update(references)
+            yield from self.select(
+                [
+                    self._place(record)
+                    for record in records
+                    if record.state is not RecordState.UNREPORTED
+                ]
+            )
+        for queue in queues:
+            yield from chain.from_iterable(self.iter_lists(queue, self.get_kombu_lists(queue)))
 
     def find_without_record(self, queues: Iterable[str], ids: Collection[str]) -> Iterator[Job]:
         """Yield the selected jobs with these ids in Kombu's lists, and then those that stock workers hold."""
@@ -325,7 +354,7 @@ class StoreSearch:
     def iter_set(
         self, queue: str, state: JobState, *, earliest_first: bool = False
     ) -> Iterator[list[Job]]:
-        """Return batches of the selected scheduled, failed or succeeded jobs, up to the last one at the call."""
+        """Return batches of the selected scheduled or finished jobs, up to the last one at the call."""
         if state not in self.states:
             return iter(())
         kind = RecordState(state.value)

@@ -1,21 +1,71 @@
-"""What retrying a job means for its chord. Only verified bodies are read."""
+"""Read the later steps of a workflow, and tell a chord of a member's retry. Only verified bodies are read."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
 
 from celery import Celery
 from celery.backends.redis import RedisBackend
 
 from celery_strategies.admin.messages import summarize_message
-from celery_strategies.admin.models import Job
-from celery_strategies.broker.operations.browse import parse_envelope
+from celery_strategies.admin.models import Job, LaterStep
+from celery_strategies.broker.models.messages import get_section
+from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.operations.chords import uncount_member
 from celery_strategies.execution.failures import read_request
+from celery_strategies.partitions import PartitionStore
+
+#: Unpickling runs code, so commands leave such bodies alone.
+PICKLE = "application/x-python-serialize"
+#: A list reads at most about this many bytes of bodies for the later steps, and names this many of those.
+MAX_BODY_BYTES, MAX_LATER_STEPS = 300_000, 50
+
+
+def find_later_steps(app: Celery, store: PartitionStore, jobs: Iterable[Job]) -> list[LaterStep]:
+    """Return the steps that some jobs will publish, each job's in their order."""
+    steps: dict[LaterStep, None] = {}
+    remaining = MAX_BODY_BYTES
+    for job in jobs:
+        if job.finished_at or job.is_revoked or job.stored.size > remaining:
+            continue
+        remaining -= job.stored.size
+        raw = MessageReader(store.partitions.get(job.partition)).read_with_body(job.stored)
+        if (
+            raw
+            and parse_envelope(raw).get("content-type") != PICKLE
+            and (verified := read_request(app, raw))
+        ):
+            steps |= dict.fromkeys(_iter_following(vars(verified[1])))
+    return list(steps)[:MAX_LATER_STEPS]
+
+
+def _iter_following(fields: dict[str, object]) -> Iterator[LaterStep]:
+    """Yield the steps that a request, or the options of a signature, name. Celery stores a chain backwards."""
+    chain = fields.get("chain")
+    yield from _iter_steps(chain[::-1] if isinstance(chain, list) else None)
+    yield from _iter_steps([fields.get("callbacks"), fields.get("link"), fields.get("chord")])
+
+
+def _iter_steps(canvas: object) -> Iterator[LaterStep]:
+    """Yield the jobs of a signature, or of a list of them."""
+    if isinstance(canvas, list | tuple):
+        for signature in canvas:
+            yield from _iter_steps(signature)
+    elif isinstance(canvas, dict):
+        options = get_section(canvas, "options")
+        if canvas.get("subtask_type") in ("chain", "group", "chord"):
+            yield from _iter_steps(
+                list(map(get_section(canvas, "kwargs").get, ("tasks", "header", "body")))
+            )
+        else:
+            yield LaterStep(str(canvas.get("task")), str(options.get("task_id") or "") or None)
+        yield from _iter_following(options)
 
 
 def rejoin_chord(app: Celery, job: Job, *, dry_run: bool) -> str | None:
     """Make the chord of a failed job, if it has one, wait for the job again. Return a warning if it cannot."""
     envelope = parse_envelope(job.stored.raw)
-    if envelope.get("content-type") == "application/x-python-serialize":  # Unpickling runs code.
+    if envelope.get("content-type") == PICKLE:
         is_member = summarize_message(envelope).headers.get("group")
         return "pickled, so that a chord around it still fails" if is_member else None
     if not (app.backend_cls or app.conf.result_backend) or not (

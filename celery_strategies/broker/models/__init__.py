@@ -1,6 +1,11 @@
 """Values that Python and the Lua scripts exchange, each with its one encoder and parser."""
 
-from celery_strategies.broker.models.cancellations import CancelEffect, CancelledJob, CancelReason
+from celery_strategies.broker.models.cancellations import (
+    CancelEffect,
+    CancelledJob,
+    CancelReason,
+    HistorySettings,
+)
 from celery_strategies.broker.models.failures import (
     Disposal,
     Failure,
@@ -43,6 +48,7 @@ from celery_strategies.broker.models.reservations import (
     Reservation,
     StoredReservation,
 )
+from celery_strategies.broker.models.runs import EarlierRuns, RunOutcome
 from celery_strategies.broker.models.workers import (
     HeartbeatReply,
     LockState,

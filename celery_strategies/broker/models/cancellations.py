@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from enum import Enum
 from typing import NamedTuple
 
@@ -28,6 +29,18 @@ class CancelEffect(Enum):
     MARKED_LATE = "marked_late"
 
 
+class HistorySettings(NamedTuple):
+    """How a command keeps the cancelled jobs of a queue that has no worker. See ``lua/finished/_history.lua``."""
+
+    max_jobs: int
+    private_tasks: list[str]
+    tenant_header: str
+
+    def encode(self) -> str:
+        """Return the settings as scripts take them."""
+        return json.dumps(self._asdict()) if self.max_jobs else ""
+
+
 class CancelledJob(NamedTuple):
     """A cancelled job that a slot or a command has claimed, to tell Celery of it."""
 
@@ -42,7 +55,7 @@ class CancelledJob(NamedTuple):
 
     @classmethod
     def from_record(cls, record: JobRecord) -> CancelledJob:
-        """Return the job that a record in the state ``cancelled`` describes."""
+        """Return the job that a record in the state ``unreported`` describes."""
         return cls(
             queue=record.fields["queue"],
             reference=record.reference,

@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, TypeAlias
 
+from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils import json as kombu_json
 
-from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, DUE_AT_PROPERTY, SEQUENCE_HEADER
+from celery_strategies.broker.constants import (
+    CHECKPOINT_PROPERTY,
+    DUE_AT_PROPERTY,
+    OPERATOR_RETRIES_PROPERTY,
+    SEQUENCE_HEADER,
+)
 
 #: A decoded Kombu message: ``body``, ``headers``, ``properties``, ``content-type``, ``content-encoding``.
 Envelope: TypeAlias = dict[str, Any]
@@ -52,3 +59,35 @@ def with_sequence_header(
     """
     others = {name: value for name, value in (headers or {}).items() if name != SEQUENCE_HEADER}
     return {**others, SEQUENCE_HEADER: sequence_id} if sequence_id else others
+
+
+def get_section(envelope: Envelope, name: str) -> dict[str, Any]:
+    """Return an object in a message, such as its ``headers``. It is empty if the message is malformed."""
+    return section if isinstance(section := envelope.get(name), dict) else {}
+
+
+def count_retries(envelope: Envelope) -> int:
+    """Return how often Celery and operators have retried a message."""
+    by_operators = get_count(get_section(envelope, "properties"), OPERATOR_RETRIES_PROPERTY)
+    return get_count(get_section(envelope, "headers"), "retries") + by_operators
+
+
+def get_count(fields: dict[str, Any], name: str) -> int:
+    """Return an integer field, or 0 if it is absent or invalid."""
+    return value if isinstance(value := fields.get(name), int) else 0
+
+
+def parse_timestamp(value: Any) -> float | None:
+    """Return a Unix time with the precision of the scripts' clock, or None if it is absent or invalid."""
+    with suppress(TypeError, ValueError, OverflowError):
+        return int(1000 * float(value)) / 1000
+    return None
+
+
+def parse_time(value: Any) -> float | None:
+    """Convert an ISO 8601 header to a Unix time. Return None if it is absent or invalid."""
+    if value:
+        with suppress(AttributeError, TypeError, ValueError, OverflowError):
+            moment: Any = maybe_iso8601(value)
+            return parse_timestamp(maybe_make_aware(moment).timestamp())
+    return None

@@ -10,11 +10,12 @@ from typing import Any, NamedTuple
 from celery_strategies.broker.constants import CRASHES_PROPERTY, REDELIVERED_AT_FIELD, UNIQUE_FIELD
 from celery_strategies.broker.models.ids import DeliveryTag, SubqueueId
 from celery_strategies.broker.models.messages import Envelope
+from celery_strategies.broker.models.runs import EarlierRuns
 
 #: Where the task id is in the message of a call.
 ID_FIELDS = (("headers", "id"), ("headers", "root_id"), ("properties", "correlation_id"))
 #: The fields of a record that change its message.
-CHANGES = frozenset(("redelivered_at", "properties", "merged"))
+CHANGES = frozenset(("redelivered_at", "properties", "merged", "runs"))
 
 
 class RecordState(Enum):
@@ -26,12 +27,15 @@ class RecordState(Enum):
     RUNNING = "running"
     #: In the list of jobs that are on their way back to Kombu's lists.
     OUTBOX = "outbox"
-    #: These three are in the queue's sorted set of the same name.
+    #: These two are in the queue's sorted set of the same name.
     SCHEDULED = "scheduled"
     FAILED = "failed"
+    #: A cancelled job is among the queue's unreported jobs, until Celery has been told.
+    UNREPORTED = "unreported"
+    #: These three are in the queue's history.
     SUCCEEDED = "succeeded"
-    #: Among the queue's unreported jobs, until Celery has been told.
     CANCELLED = "cancelled"
+    EXPIRED = "expired"
 
 
 class JobRecord(NamedTuple):
@@ -94,6 +98,8 @@ class JobRecord(NamedTuple):
     def _apply_changes(self, envelope: Envelope) -> None:
         """Write the record's changes into its decoded message."""
         fields, properties = self.fields, envelope["properties"]
+        if "runs" in fields:
+            properties.update(EarlierRuns.read(envelope).add_recorded(fields).as_properties())
         properties.update(json.loads(fields.get("properties", "{}")))
         properties.pop(CRASHES_PROPERTY, None)
         if "crashes" in fields:
@@ -108,7 +114,7 @@ class JobRecord(NamedTuple):
 
 
 def parse_member(member: bytes) -> tuple[float, bytes]:
-    """Return the Unix time in seconds and the reference in a member of a scheduled, failed or succeeded set."""
+    """Return the Unix time in seconds and the reference in a member of a set of scheduled or finished jobs."""
     position, _, reference = member.partition(b" ")
     time_us = position.partition(b":")[0]
     return int(time_us) // 1000 / 1000 if time_us.isdigit() else 0, reference

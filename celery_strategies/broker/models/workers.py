@@ -45,11 +45,17 @@ class WorkerInfo:
     stopping: bool = False
     #: Whether a job's priority counts before the strategy.
     priority_across_queues: bool = False
-    #: How many succeeded jobs each of the worker's queues keeps, and the tasks whose arguments are left out of those.
+    #: How many jobs the history of each of the worker's queues has, and the tasks whose arguments are left out of it.
     keep_succeeded: int = 0
     private_tasks: tuple[str, ...] = ()
     #: The lease, in seconds, while the worker has a queue with a single active consumer, or a standby.
     short_lease: float | None = None
+    #: The releases of this package and of Celery.
+    release: str | None = None
+    celery_release: str | None = None
+    #: In seconds, for the tasks that have no time limits of their own.
+    soft_time_limit: float | None = None
+    time_limit: float | None = None
 
     @property
     def dormant_interval(self) -> float:

@@ -16,7 +16,7 @@ from celery_strategies.broker.models import Envelope, JobRecord, RecordState, de
 from celery_strategies.broker.models.records import parse_member
 from celery_strategies.broker.operations.queries import JobList, get_tenant_range
 from celery_strategies.broker.store import Store
-from celery_strategies.broker.store.base import PAGE_SIZE
+from celery_strategies.broker.store.base import PAGE_SIZE, SCAN_SIZE
 from celery_strategies.utils import batched
 
 #: The most bytes and the most messages of one read from Kombu's keys.
@@ -51,6 +51,11 @@ class StoredJob(NamedTuple):
         """A digest of the message as it was published, which has a unique delivery tag."""
         message = self.record.message if self.record else self.raw
         return hashlib.sha1(omit_body(message), usedforsecurity=False).hexdigest()
+
+    @property
+    def size(self) -> int:
+        """About how many bytes the message has in Redis."""
+        return _get_stored_size(self.raw)
 
     def get_id(self, task_id: str | None) -> str:
         """Return the job's id, given that in its message, as ``read_id`` in ``lua/base/_messages.lua`` does."""
@@ -170,6 +175,46 @@ class MessageReader:
         for offset in range(0, job_list.length, step):
             yield from self._read_range(job_list.key, offset, 1)
 
+    def read_places(self, places: Sequence[tuple[JobList, int]]) -> Iterator[bytes]:
+        """Yield the messages at some positions of some lists, from 0, as far as the lists are still that long."""
+        commands = []
+        for job_list, position in places:
+            if job_list.is_subqueue:
+                # The due jobs are at the start of their subqueue, and the others at its end.
+                index = position if job_list.kind == "due" else position - job_list.length
+                commands.append(("ZRANGE", job_list.key, index, index))
+            else:
+                yield from self._read_range(job_list.key, position, 1)
+        references = [reply[0] for reply in execute_batched(self.store, commands) if reply]
+        yield from (record.message for record in self.read_records(references))
+
+    def read_with_body(self, job: StoredJob) -> bytes | None:
+        """Return the whole message of a job that was read without a large body, or None if the job has moved."""
+        if job.size == len(job.raw):
+            return job.raw
+        found = []
+        if job.record:
+            found = [record.message for record in self.store.read_records([job.record.reference])]
+        elif job.job_list:
+            found = self._execute(
+                "LRANGE", job.job_list.key, -job.jobs_ahead - 1, -job.jobs_ahead - 1
+            )
+        return next(
+            (raw for raw in found if StoredJob(raw, None).fingerprint == job.fingerprint), None
+        )
+
+    def scan_references(self, prefix: str) -> Iterator[list[bytes]]:
+        """Yield batches of the references of the records whose id has a prefix. Most batches are empty."""
+        pattern = re.sub(r"[][*?\\]", r"\\\g<0>", prefix) + "*"
+        cursor = b"0"
+        while True:
+            cursor, flat = self._execute(
+                "HSCAN", self.store.keys.records, cursor, "MATCH", pattern, "COUNT", SCAN_SIZE
+            )
+            yield flat[::2]
+            if cursor == b"0":
+                return
+
     def iter_list(self, queue: str, job_list: JobList) -> Iterator[list[StoredJob]]:
         """Yield batches of a list's jobs in fetch order. The caller may remove them meanwhile."""
         if job_list.is_subqueue:
@@ -224,13 +269,13 @@ class MessageReader:
         return self.store.run_script("read_messages", *indexes, keys=[key])[::-1]
 
     def get_last_member(self, queue: str, state: RecordState) -> bytes:
-        """Return the last member of a queue's scheduled, failed or succeeded set. Empty if there is none."""
+        """Return the last member of a queue's set of scheduled or finished jobs. Empty if there is none."""
         return b"".join(self._execute("ZRANGE", self.store.keys.job_set(queue, state), -1, -1))
 
     def iter_set(
         self, queue: str, state: RecordState, tenant: str | None, last: bytes | None = None
     ) -> Iterator[list[StoredJob]]:
-        """Yield batches of a queue's scheduled, failed or succeeded jobs. The caller may remove them meanwhile.
+        """Yield batches of a queue's scheduled or finished jobs in a state. The caller may remove them meanwhile.
 
         Args:
             queue: The queue name.

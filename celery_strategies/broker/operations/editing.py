@@ -63,14 +63,16 @@ def apply_edits(store: Store, batch: Sequence[Edit]) -> list[bool]:
 
 
 def cancel_jobs(
-    store: Store, batch: Sequence[Edit], claimed_until: float | None
+    store: Store, batch: Sequence[Edit], claimed_until: float | None, user: str
 ) -> list[tuple[CancelEffect, CancelledJob | None]]:
-    """Cancel the jobs of a batch of edits. Return the effect on each, and the job if it has ended.
+    """Cancel the jobs of a batch of edits for a user. Return the effect on each, and the job if it has ended.
 
     Workers leave it to the caller to report those jobs, until the Unix time *claimed_until*.
     """
     arguments = chain.from_iterable((*edit.identify(), int(edit.holds)) for edit in batch)
-    replies = store.run_script("cancel_jobs", claimed_until and 1000 * claimed_until, *arguments)
+    replies = store.run_script(
+        "cancel_jobs", claimed_until and 1000 * claimed_until, user, *arguments
+    )
     results = []
     for edit, (effect, *stored) in zip(batch, replies, strict=True):
         ended = None

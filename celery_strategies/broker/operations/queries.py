@@ -133,7 +133,10 @@ class StoredQueue(NamedTuple):
     #: The ETA of the earliest of those.
     first_due: float | None
     failed_jobs: int
-    succeeded: int
+    #: The jobs in the history, and how many of those are cancelled and expired.
+    history: int
+    cancelled: int
+    expired: int
     #: How many of the failed jobs the retention may drop, and how many it has dropped.
     evictable: int
     evicted: int
@@ -284,7 +287,7 @@ def get_bound_queues(store: Store) -> set[str]:
 
 def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -> StoredQueue:
     """Return the state of a queue, apart from its subqueues and limits. *priorities* are those of Kombu's lists."""
-    scheduled, due, first, failed_jobs, succeeded, evictable = execute_batched(
+    scheduled, due, first, failed_jobs, history, cancelled, expired, evictable = execute_batched(
         store,
         [
             ("ZCARD", store.keys.scheduled(queue)),
@@ -292,6 +295,8 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -
             ("ZRANGE", store.keys.scheduled(queue), 0, 0),
             ("ZCARD", store.keys.failed(queue)),
             ("ZCARD", store.keys.job_set(queue, RecordState.SUCCEEDED)),
+            ("ZCARD", store.keys.job_set(queue, RecordState.CANCELLED)),
+            ("ZCARD", store.keys.job_set(queue, RecordState.EXPIRED)),
             ("ZCARD", store.keys.evictable(queue)),
         ],
     )
@@ -305,7 +310,9 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -
         due=due,
         first_due=parse_member(first[0])[0] if due and first else None,
         failed_jobs=failed_jobs,
-        succeeded=succeeded,
+        history=history,
+        cancelled=cancelled,
+        expired=expired,
         evictable=evictable,
         evicted=int(state.get("evicted", 0)),
         next_job=(state["next_job"], int(state["next_job_since"]) / 1000)

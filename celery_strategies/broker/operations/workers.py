@@ -32,6 +32,15 @@ class Worker(WorkerInfo):
     running_jobs: list[RunningJob]
     task_names: frozenset[str] = field(repr=False)
 
+    @property
+    def status(self) -> str:
+        """`starting`, `alive`, `stopping` or `dead`."""
+        if not self.is_alive:
+            return "dead"
+        if self.stopping:
+            return "stopping"
+        return "alive" if self.ready else "starting"
+
 
 def get_workers(store: Store, now: float) -> list[Worker]:
     """Return all registered workers, including dead ones that are not yet recovered."""

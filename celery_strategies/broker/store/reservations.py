@@ -17,6 +17,7 @@ from celery_strategies.broker.models import (
     Envelope,
     Failure,
     FailureCause,
+    HistorySettings,
     JobRecord,
     LimitId,
     Placement,
@@ -208,12 +209,23 @@ class ReservationOperations(BaseStore):
         reservation = encoded and StoredReservation.parse(encoded)
         return reservation if reservation and reservation.delivery_tag == tag else None
 
-    def ack(self, tag: DeliveryTag, *, started: bool = True, stats_entry: bytes = b"") -> bool:
+    def ack(
+        self,
+        tag: DeliveryTag,
+        *,
+        started: bool = True,
+        stats_entry: bytes = b"",
+        discarded_as: RecordState | None = None,
+    ) -> bool:
         """End a reservation, delete its job, and count its *stats_entry*, as :meth:`fetch` does.
 
-        A job that has not *started* is refunded to limits and tenant.
+        A job that has not *started* is refunded to limits and tenant. The history may keep it as *discarded_as*.
         """
-        return bool(self.run_script("ack", tag.encode(), int(started), stats_entry))
+        return bool(
+            self.run_script(
+                "ack", tag.encode(), int(started), stats_entry, discarded_as and discarded_as.value
+            )
+        )
 
     def classify_retry(self, tag: DeliveryTag) -> None:
         """Move the retry that a reserved job has published to the front of the job's ordered sequence, if any."""
@@ -291,7 +303,7 @@ class ReservationOperations(BaseStore):
         if not reply:
             return None
         record, now_ms = JobRecord.parse(*reply[:3]), reply[3]
-        if record.state is RecordState.CANCELLED:
+        if record.state is RecordState.UNREPORTED:
             return CancelledJob.from_record(record)
         failure = record.fields["failure"]
         return Failure(
@@ -307,11 +319,19 @@ class ReservationOperations(BaseStore):
         )
 
     def confirm_report(
-        self, job: Failure | CancelledJob, disposal: Disposal = Disposal.KEEP
+        self,
+        job: Failure | CancelledJob,
+        disposal: Disposal = Disposal.KEEP,
+        history: HistorySettings | None = None,
     ) -> None:
-        """Record that Celery has been told of a claimed job. A cancelled one is deleted, whatever *disposal* says."""
+        """Record that Celery has been told of a claimed job.
+
+        A cancelled job joins the history if the workers of its queue keep one, or else as *history* says.
+        """
         if isinstance(job, CancelledJob):
-            self.run_script("confirm_report", job.reference, job.cancelled_at, None)
+            self.run_script(
+                "confirm_report", job.reference, job.cancelled_at, history and history.encode()
+            )
         else:
             self.run_script("confirm_report", job.reference, job.tag.encode(), disposal.value)
 

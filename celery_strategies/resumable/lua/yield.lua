@@ -5,6 +5,7 @@
 -- Safe to repeat: the second call finds no reservation.
 local hooks = require('hooks')
 local reservations = require('reservations')
+local runs = require('runs')
 local settlement = require('settlement')
 local stats = require('stats')
 
@@ -16,6 +17,7 @@ reservation.has_state = true
 local job = reservations.get_job(reservation)
 if job then
   job.properties, job.crashes = ARGV[3], nil -- The job has made progress since any crash.
+  runs.add(job, models.RunOutcome.YIELDED)
   if not (settlement.hand_over(job) or settlement.suspend(reservation, job)) then
     local tenant = ids.parse_subqueue(reservation.subqueue)
     if reservation.ordered then -- Like a retry that is due, the job blocks its sequence until it is fetched.

@@ -1,5 +1,5 @@
 -- Append a worker's report to a queue's log, together with what the scripts have counted since the last one. A line of
--- the log is a JSON array: the time in ms, the report, and the two hashes of _stats.lua.
+-- the log is a JSON array: the time in ms, the report, the two hashes of _stats.lua, and the queue's backlog.
 -- ARGV: prefix, queue, worker id, report number, report (JSON)
 -- Returns: 1 if the caller should compact the log, else 0
 -- Safe to repeat: a report is ignored unless its number is higher than the worker's last.
@@ -10,6 +10,22 @@ local MAX_LOG_BYTES, MAX_LOG_AGE_MS = 12000, 120000
 -- The number is not in the worker's hash, because the outage that loses a reply may also end the worker's lease.
 local NUMBER_TTL_SECONDS = 3600
 
+-- Return the number of a queue's waiting, throttled and paused jobs.
+local function count_backlog(queue)
+  local count = math.max(0, tonumber(call('HGET', keys.state(queue), 'size')) or 0)
+  local lists = {}
+  for priority = 0, constants.LAST_PRIORITY do
+    lists[priority + 1] = keys.kombu_list(queue, priority)
+  end
+  local remaining = redis.call('EXISTS', unpack(lists))
+  for _, list in ipairs(lists) do
+    local length = remaining > 0 and tonumber(redis.pcall('LLEN', list)) or 0
+    count = count + length
+    remaining = remaining - math.min(1, length)
+  end
+  return count
+end
+
 local queue, worker_id, number, report = unpack(ARGV, 2, 5)
 local number_key = keys.usage_report_number(worker_id)
 if tonumber(number) <= (tonumber(redis.call('MGET', number_key)[1]) or 0) then
@@ -18,7 +34,8 @@ end
 redis.call('SET', number_key, number, 'EX', NUMBER_TTL_SECONDS)
 local counts = cjson.encode({ call('HGETALL', keys.stats(queue)), call('HGETALL', keys.usage_failures(queue)) })
 stats.delete(queue)
-local size = call('APPEND', keys.usage_log(queue), '[' .. clock.now_ms .. ',' .. report .. ',' .. counts .. ']\n')
+local line = table.concat({ clock.now_ms, report, counts, count_backlog(queue) }, ',')
+local size = call('APPEND', keys.usage_log(queue), '[' .. line .. ']\n')
 call('PEXPIRE', keys.usage_log(queue), stats.TTL_MS)
 local compacted_at_ms = (tonumber(call('HGET', keys.usage(queue), 'version')) or 0) / 1000
 local is_due = size > MAX_LOG_BYTES or math.abs(clock.now_ms - compacted_at_ms) > MAX_LOG_AGE_MS

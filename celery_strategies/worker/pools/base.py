@@ -89,6 +89,7 @@ class SlotPool(BasePool, Generic[Handle]):
             pool=self.settings.pool,
             task_names=tuple(self.app.tasks),
             private_tasks=get_private_tasks(self.app),
+            time_limits=self.time_limits,
         )
         self.table = self.context.table
         self.table.worker.starting = True

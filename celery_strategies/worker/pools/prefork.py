@@ -30,7 +30,9 @@ from celery_strategies import features
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import (
     DeliveryTag,
+    EarlierRuns,
     FailureCause,
+    RunOutcome,
     decode_envelope,
     with_sequence_header,
 )
@@ -45,6 +47,7 @@ from celery_strategies.execution.failures import (
 from celery_strategies.execution.overrides import lost_job_properties
 from celery_strategies.execution.requests import DetachedJob
 from celery_strategies.ipc.table import Phase
+from celery_strategies.publishing.workflows import inherit_workflow
 from celery_strategies.system import create_anonymous_file
 from celery_strategies.worker.pools.base import SlotPool, is_revoking
 from celery_strategies.worker.pools.child import Child
@@ -288,7 +291,7 @@ class ProcessPool(SlotPool[Child]):
         return False
 
     def _read_properties(self, child: Child, request: Request) -> dict[str, object]:
-        """Return what the job of a dead child has saved, if Celery may retry the job and Redis can be reached."""
+        """Return what the retry of a dead child's job inherits, if Celery may retry it: its runs and its state."""
         if not getattr(request.task, "retry_on_worker_lost", False):
             return {}
         tag = DeliveryTag(self.context.worker_id, child.index, child.job_id)
@@ -296,8 +299,16 @@ class ProcessPool(SlotPool[Child]):
             envelope, _ = self.context.store.get_reserved_message(tag)
         except REDIS_ERRORS:
             envelope = None
-        envelope = envelope or {"properties": request.message.properties}
-        return dict(ChainMap(*(read(envelope) for read in features.load("lost_job_properties"))))
+        envelope = envelope or {
+            "headers": request.message.headers,
+            "properties": request.message.properties,
+        }
+        run_time = time.time() - child.state.started_at
+        runs = EarlierRuns.read(envelope).add(
+            tag.fetched_at, run_time, self.context.info.name, RunOutcome.CRASHED
+        )
+        saved = ChainMap(*(read(envelope) for read in features.load("lost_job_properties")))
+        return {**saved, **inherit_workflow(envelope), **runs.as_properties()}
 
     def reap(self, index: int) -> None:
         """Settle an exited child's message and join the process. Delay the next fork if it crashed at startup."""

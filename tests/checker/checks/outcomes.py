@@ -91,11 +91,17 @@ def check_records(history: History) -> Iterator[Violation]:
 
 
 def check_succeeded_jobs(history: History) -> Iterator[Violation]:
-    """Only jobs that have succeeded are kept as such, and in each queue no more than the setting allows."""
+    """The history has jobs in the state in which they have ended, and in each queue no more than the setting allows."""
     kept = history.select("succeeded")
     for event in kept:
         if not history.select("success", event.job):
             yield Violation("kept success", f"{event.job} has not succeeded", (event.job,))
+    for event in history.select("discarded"):
+        if history.results[event.job] != "REVOKED":
+            yield Violation(
+                "kept cancellation", f"{event.job} was neither revoked nor expired", (event.job,)
+            )
+    kept = [*kept, *history.select("discarded")]
     for queue, count in Counter(event.text for event in kept).items():
         if count > KEPT_SUCCESSES * history.config.keep_succeeded:
             yield Violation("kept success", f"{queue} keeps {count} jobs")

@@ -1,6 +1,6 @@
 -- Cancel jobs. A job that has changed since the caller read it is skipped.
--- ARGV: prefix, until when the caller claims the reports of the jobs (Unix ms; optional), then for each job: the five
---   arguments of edits.find(), 1 to leave an emptied subqueue in the index
+-- ARGV: prefix, until when the caller claims the reports of the jobs (Unix ms; optional), who cancels them, then
+--   for each job: the five arguments of edits.find(), 1 to leave an emptied subqueue in the index
 -- Returns: for each job, {CancelEffect in `models`}, and after ENDED the reference and the record
 -- Safe to repeat: the second call finds no waiting job, and a claim whose reply is lost expires.
 local cancelled_jobs = require('cancelled_jobs')
@@ -15,7 +15,9 @@ local function cancel(queue, priority, ahead, ref, seen, holds)
   local job = edits.find(queue, priority, ahead, ref, seen)
   if not job then
     return { models.CancelEffect.MISSED }
-  elseif job.state == models.RecordState.RUNNING then
+  end
+  job.cancelled_by = job.cancelled_by or ARGV[3]
+  if job.state == models.RecordState.RUNNING then
     local reservation = cancelled_jobs.mark_running(job, models.CancelReason.CANCELLED) or {}
     return { reservation.has_successor and models.CancelEffect.MARKED_LATE or models.CancelEffect.MARKED }
   end
@@ -26,7 +28,7 @@ local function cancel(queue, priority, ahead, ref, seen, holds)
 end
 
 local results = {}
-for i = 3, #ARGV, ARGUMENTS_PER_JOB do
+for i = 4, #ARGV, ARGUMENTS_PER_JOB do
   table.insert(results, cancel(unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)))
 end
 edits.close_gaps()

@@ -17,7 +17,7 @@ elseif ARGV[2] == 'keys' then
 end
 for i = 3, #ARGV do
   local job = jobs.get(ARGV[i]) or {}
-  if job.state == models.RecordState.FAILED or job.state == models.RecordState.SUCCEEDED then
+  if job.state == models.RecordState.FAILED or job.kind == 'history' then
     finished.delete(job)
   end
 end

@@ -15,12 +15,13 @@ local subqueues = require('subqueues')
 local function is_in_place(job)
   if job.member then
     return call('ZSCORE', jobs.get_set(job.queue, job.state), job.member)
+      and (job.kind ~= 'history' or call('ZSCORE', keys.history(job.queue), job.member))
   elseif job.state == models.RecordState.QUEUED then
     return call('ZSCORE', keys.jobs(job.queue, job.priority, job.subqueue), job.ref)
       and fair_share.get_score(job.queue, job.priority, job.subqueue)
   elseif job.state == models.RecordState.OUTBOX then
     return call('LPOS', keys.outbox, job.ref)
-  elseif job.state == models.RecordState.CANCELLED then
+  elseif job.state == models.RecordState.UNREPORTED then
     return call('ZSCORE', keys.unreported(job.queue), job.ref)
   end
   return reservations.find(job.tag)
@@ -30,6 +31,9 @@ end
 local function restore(job)
   if job.member then
     call('ZADD', jobs.get_set(job.queue, job.state), '0', job.member)
+    if job.kind == 'history' then
+      call('ZADD', keys.history(job.queue), '0', job.member)
+    end
   elseif job.state == models.RecordState.QUEUED then
     if call('ZSCORE', keys.jobs(job.queue, job.priority, job.subqueue), job.ref) then
       subqueues.register(job.queue, job.priority, job.subqueue)
@@ -38,7 +42,7 @@ local function restore(job)
     end
   elseif job.state == models.RecordState.OUTBOX then
     classifier.enqueue_due(job)
-  elseif job.state == models.RecordState.CANCELLED then
+  elseif job.state == models.RecordState.UNREPORTED then
     jobs.request_report(job)
   else
     local reason = 'worker lost: the reservation of the job was deleted from Redis'

@@ -109,7 +109,7 @@ function ids.failure(ref)
 end
 
 -- Return what the members of a queue's `by_tenant` begin with that are a tenant's 'throttled' subqueues, or its
--- 'scheduled', 'failed' or 'succeeded' jobs. Jobs whose tenant was not read are under ALL_TENANTS.
+-- scheduled or finished jobs in a RecordState. Jobs whose tenant was not read are under ALL_TENANTS.
 function ids.tenant_index(tenant, kind)
   return tenant .. '\0' .. kind .. '\0'
 end

@@ -7,6 +7,7 @@
 local hooks = require('hooks')
 local limit_rules = require('limit_rules')
 local reservations = require('reservations')
+local runs = require('runs')
 local settlement = require('settlement')
 local stats = require('stats')
 
@@ -25,6 +26,7 @@ end
 local job = reservations.get_job(reservation)
 if job then
   job.properties = ARGV[3]
+  runs.add(job, models.RunOutcome.BACKED_OFF)
 end
 if job and not (settlement.hand_over(job) or settlement.suspend(reservation, job)) then
   if ARGV[6] == '1' then

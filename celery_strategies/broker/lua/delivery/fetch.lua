@@ -28,8 +28,8 @@ if not strategies.by_name[strategy] then
   return redis.error_reply('INVALID strategy: ' .. strategy)
 end
 local worker_key, call_field = keys.worker(worker_id), slot .. ':call_number'
-local held, last_call, registered, last_position, stored_turns, standby, keep_succeeded =
-  unpack(call('HMGET', worker_key, slot, call_field, 'registered', 'round_robin', 'turns', 'standby', 'keep_succeeded'))
+local held, last_call, registered, last_position, stored_turns, standby, history_settings =
+  unpack(call('HMGET', worker_key, slot, call_field, 'registered', 'round_robin', 'turns', 'standby', 'history'))
 if not registered then
   return redis.error_reply('UNKNOWN worker: it must send a heartbeat first')
 elseif tonumber(call_number) < tonumber(last_call or 0) then
@@ -61,9 +61,9 @@ end
 
 -- End the slot's previous job. Its field of the worker's hash stays, because the next reservation overwrites that.
 local function ack(reservation)
-  local success = reservations.end_job(reservation, stats_entry, keep_succeeded)
-  if success then
-    require('finished').add_success(success)
+  local job, state = reservations.end_job(reservation, stats_entry, history_settings)
+  if job then
+    require('history').add_reserved(job, state, history_settings, stats_entry, true)
   end
   if needs_settlement(reservation) then
     require('settlement').release(reservation, true)

@@ -6,6 +6,7 @@
 local failed_jobs = require('failed_jobs')
 local queues = require('queues')
 local reservations = require('reservations')
+local runs = require('runs')
 local settlement = require('settlement')
 local subqueues = require('subqueues')
 
@@ -26,6 +27,9 @@ if job then
   end
   if started and reservations.is_acked(reservation.tag) then
     failure = 'worker lost: the job was interrupted after it had started and was acked'
+  end
+  if started and not failure then
+    runs.add(job, reason == models.RequeueReason.CRASHED and models.RunOutcome.CRASHED or models.RunOutcome.REQUEUED)
   end
   local may_recur = has_failed or reason == models.RequeueReason.REJECTED or crashes > MAX_CRASHES_AT_FRONT
   if failure then

@@ -1,5 +1,6 @@
 -- Failed jobs. The `failure` in the record of such a job has:
 --   reason, cause (FailureCause in `models`), started, and optionally error and traceback
+--   is_lost   true if the job's worker has lost its lease
 --   stops     true if the job has stopped its ordered sequence. Such a job is never dropped.
 --   redacted  true if it was kept only for that, without its arguments
 local budget = require('budget')
@@ -9,6 +10,7 @@ local hooks = require('hooks')
 local jobs = require('jobs')
 local messages = require('messages')
 local reservations = require('reservations')
+local runs = require('runs')
 local stats = require('stats')
 local subqueues = require_lazily('subqueues')
 local superseded = require('superseded')
@@ -26,7 +28,9 @@ end
 local function redact(job)
   local failure = job.failure
   hooks.notify('on_deleted', job)
-  finished.strip(job, messages.decode(jobs.get_message(job)), { 'task' })
+  local envelope = messages.decode(jobs.get_message(job))
+  envelope.properties[constants.EARLIER_RUNS_PROPERTY] = nil
+  finished.strip(job, envelope, { 'task' })
   failure.reason, failure.traceback = 'kept without its arguments, because of keep_failed=False', nil
   failure.redacted = true
 end
@@ -84,6 +88,9 @@ end
 -- still release the reservation. A job that was cancelled ends as such instead.
 function failed_jobs.add(reservation, job, failure, stats_entry)
   if job.cancelled then
+    if failure.started then
+      runs.add(job, models.RunOutcome.CANCELLED)
+    end
     job.has_failed = failure.cause == models.FailureCause.REPORTED or nil
     return cancelled_jobs.add(job)
   end
@@ -101,6 +108,8 @@ function failed_jobs.add(reservation, job, failure, stats_entry)
   job.failure = failure
   job.worker = workers.get_info(worker_id).name or worker_id
   job.size = #message + #(job.properties or '') + #failure.reason + #(failure.traceback or '')
+  job.size = job.size + (job.runs and #cjson.encode(job.runs) or 0)
+  runs.set_run_time(job, stats_entry)
   if failure.redacted then
     redact(job)
   end

@@ -1,12 +1,9 @@
--- Keep the records of failed and succeeded jobs, and drop those that exceed the retention. See _retention.lua.
+-- Keep the records of finished jobs, and drop those that exceed the retention. See _retention.lua.
 local hooks = require('hooks')
 local jobs = require('jobs')
-local messages = require('messages')
-local reservations = require('reservations')
 local retention = require('retention')
 local subqueues = require_lazily('subqueues')
 local superseded = require('superseded')
-local workers = require('workers')
 
 local finished = {}
 
@@ -14,6 +11,8 @@ local finished = {}
 local MAX_EVICTIONS = 100
 -- Celery cuts the arguments that it logs at this length, but a producer may pass its own text.
 local MAX_HEADER_BYTES = 1024
+-- A longer property of a finished job is left out. Those of this package are shorter.
+local MAX_PROPERTY_BYTES = 30000
 
 -- Delete the keys that a departed worker's broadcast queue has kept for the sake of its failed jobs, once none is left.
 local function delete_if_abandoned(queue)
@@ -57,11 +56,11 @@ local function evict(job, kind)
   finished.delete(job)
 end
 
--- Drop jobs while a queue exceeds its retention, or all queues together take too much memory. By default, any number of
--- jobs may have succeeded. Returns false if a later call must continue.
-function finished.trim(queue, max_succeeded)
+-- Drop jobs while a queue exceeds its retention, or all queues together take too much memory. By default, its history
+-- may have any length. Returns false if a later call must continue.
+function finished.trim(queue, max_history)
   while true do
-    local surplus_queue, kind = retention.find_surplus(queue, max_succeeded or math.huge)
+    local surplus_queue, kind = retention.find_surplus(queue, max_history or math.huge)
     if not kind then
       return true
     elseif (this_call.evictions or 0) >= MAX_EVICTIONS then
@@ -80,18 +79,18 @@ function finished.trim(queue, max_succeeded)
   end
 end
 
--- Count a finished job as one kind, save it, and apply the retention.
-function finished.keep(job, kind, max_succeeded)
+-- Count a failed job as one kind, save it, and apply the retention.
+function finished.keep(job, kind)
   if retention.is_too_large(job, kind) then
     return evict(job, kind)
   end
   retention.set_kind(job, kind)
   jobs.save(job)
-  finished.trim(job.queue, max_succeeded)
+  finished.trim(job.queue)
 end
 
--- Replace a job's message with one that has only the job's id, its times of publication, and the named headers. Returns
--- the size of that.
+-- Replace a job's message with one that has only the job's id, its times, its earlier runs, its workflow and the
+-- named headers. Returns the job's new size.
 function finished.strip(job, envelope, names)
   local headers = { id = jobs.get_id(job) }
   for _, name in ipairs(names) do
@@ -104,32 +103,18 @@ function finished.strip(job, envelope, names)
     end
   end
   local properties = {}
-  for _, name in ipairs({ constants.SENT_AT_PROPERTY, constants.FIRST_SENT_AT_PROPERTY }) do
+  for _, name in ipairs({ constants.SENT_AT_PROPERTY, constants.FIRST_SENT_AT_PROPERTY, constants.DUE_AT_PROPERTY }) do
     local time = tonumber(envelope.properties[name])
     properties[name] = time and tostring(time)
+  end
+  for _, name in ipairs({ constants.EARLIER_RUNS_PROPERTY, constants.WORKFLOW_PROPERTY }) do
+    local value = envelope.properties[name]
+    properties[name] = type(value) == 'string' and #value <= MAX_PROPERTY_BYTES and value or nil
   end
   local message = cjson.encode({ body = '', headers = headers, properties = properties })
   jobs.set_message(job, message)
   job.unique, job.properties, job.merged, job.redelivered_at = nil, nil, nil, nil
-  return #message
-end
-
--- Keep a reserved job that has succeeded, without its body. Its worker says how many of those a queue keeps, and which
--- tasks have private arguments.
-function finished.add_success(job)
-  local info = workers.get_info((reservations.parse_tag(job.tag)))
-  local envelope = messages.decode(jobs.get_message(job))
-  local names = { 'task', 'root_id', 'group', 'retries', 'argsrepr', 'kwargsrepr' }
-  -- Celery's own tasks, such as `starmap`, have signatures of other tasks in their arguments.
-  local arguments = tostring(envelope.headers.argsrepr) .. tostring(envelope.headers.kwargsrepr)
-  for _, task in ipairs(info.private_tasks or {}) do
-    if task == envelope.headers.task or arguments:find(task, 1, true) then
-      names = { unpack(names, 1, 4) }
-    end
-  end
-  job.size, job.worker, job.cancelled = finished.strip(job, envelope, names), info.name, nil
-  jobs.file(job, models.RecordState.SUCCEEDED, clock.precise_ms)
-  finished.keep(job, 'succeeded', info.keep_succeeded)
+  return #message + (job.runs and #cjson.encode(job.runs) or 0)
 end
 
 return finished

@@ -1,15 +1,15 @@
 -- Count the memory that finished jobs take, and choose which one to drop. _finished.lua does the dropping.
 --
 -- A job counts as one of three kinds. A failed job is `evictable` if it has run and Celery has recorded the failure,
--- and otherwise `protected`. The third kind is `succeeded`. Some failed jobs are neither counted nor dropped, because
+-- and otherwise `protected`. The third kind is `history`. Some failed jobs are neither counted nor dropped, because
 -- they are work that waits: those that no slot has yet claimed for Celery's failure path, and those that have stopped
 -- an ordered sequence.
---   1. Each queue keeps a number of evictable and of succeeded jobs, for some time.
+--   1. Each queue keeps a number of evictable jobs and of jobs in its history, for some time.
 --   2. The jobs of one kind share one budget in all queues. The queue that takes the most loses its oldest job, so a
 --      storm of failures in one queue does not erase the few of another.
 --   3. An operator can set the budget of evictable jobs. That of protected jobs follows it only upward.
---   4. Finished jobs yield to waiting ones. If Redis is nearly full, succeeded and then evictable jobs go until it no
---      longer is. Protected jobs go last, and only as far as they exceed the default budget.
+--   4. Finished jobs yield to waiting ones. If Redis is nearly full, the history and then evictable jobs go until
+--      it no longer is. Protected jobs go last, and only as far as they exceed the default budget.
 --
 -- A queue's state hash has the payload bytes of each kind. For each kind, one sorted set has the estimated memory of
 -- each queue, and under the member TOTAL their sum, negated so that it sorts first.
@@ -17,7 +17,7 @@ local jobs = require('jobs')
 local memory = require('memory')
 
 -- In the order in which they are dropped.
-local retention = { KINDS = { 'succeeded', 'evictable', 'protected' } }
+local retention = { KINDS = { 'history', 'evictable', 'protected' } }
 
 local TOTAL = ''
 -- The allocator rounds a size up by as much as a quarter. A job also has short fields, and members in sorted sets.
@@ -25,8 +25,8 @@ local ROUNDING, BYTES_PER_JOB, BYTES_PER_QUEUE = 1.25, 1100, 1000
 
 -- Return the key of the sorted set with a queue's jobs of one kind. Its members are those of jobs.file().
 function retention.get_set(queue, kind)
-  if kind == 'succeeded' then
-    return keys.succeeded(queue)
+  if kind == 'history' then
+    return keys.history(queue)
   end
   return kind == 'evictable' and keys.evictable(queue) or keys.protected(queue)
 end
@@ -59,18 +59,23 @@ local function get_limits()
   if used and (maxmemory or 0) > 0 then
     local share = math.floor(constants.FAILED_SHARE * maxmemory)
     default_bytes = math.max(constants.MIN_FAILED_BYTES, math.min(default_bytes, share))
-    local kept = get_total('succeeded') + get_total('evictable') + get_total('protected')
+    local kept = get_total('history') + get_total('evictable') + get_total('protected')
     room = math.max(constants.MIN_FAILED_BYTES, constants.NEARLY_FULL * maxmemory - used + kept)
   end
   this_call.retention = {
     max_jobs = tonumber(max_jobs) or constants.RETENTION_MAX_JOBS,
     max_age_ms = 1000 * (tonumber(age) or constants.RETENTION_MAX_AGE),
-    succeeded = default_bytes,
+    history = default_bytes,
     evictable = tonumber(bytes) or default_bytes,
     protected = math.max(default_bytes, math.min(tonumber(bytes) or 0, room)),
     room = room,
   }
   return this_call.retention
+end
+
+-- Add to the payload bytes of a queue's jobs of one kind, and return the sum. Only record() updates the totals.
+function retention.add_bytes(queue, kind, delta)
+  return call('HINCRBY', keys.state(queue), kind .. '_bytes', delta)
 end
 
 -- Record that a queue's jobs of one kind have gained some payload bytes, after the change. With 0, this only repairs
@@ -79,7 +84,7 @@ function retention.record(queue, kind, delta)
   local key, field = keys.kept_bytes(kind), kind .. '_bytes'
   local count, bytes = call('ZCARD', retention.get_set(queue, kind)), 0
   if count > 0 then
-    bytes = estimate(math.max(0, call('HINCRBY', keys.state(queue), field, delta)), count)
+    bytes = estimate(math.max(0, retention.add_bytes(queue, kind, delta)), count)
   else
     call('HDEL', keys.state(queue), field)
   end
@@ -128,10 +133,10 @@ local function is_outdated(queue, kind, max_jobs)
 end
 
 -- Return the queue and the kind whose oldest job must be dropped next, or nil. Only `queue` is checked for its number
--- of jobs and their age, and it may keep `max_succeeded`.
-function retention.find_surplus(queue, max_succeeded)
-  if is_outdated(queue, 'succeeded', max_succeeded) then
-    return queue, 'succeeded'
+-- of jobs and their age, and it may keep `max_history`.
+function retention.find_surplus(queue, max_history)
+  if is_outdated(queue, 'history', max_history) then
+    return queue, 'history'
   elseif is_outdated(queue, 'evictable') then
     return queue, 'evictable'
   end

@@ -14,11 +14,14 @@
 --   unknown_since   since when only workers that do not know its task have fetched it (ms)
 --   failure, worker, kind, size   see _failed_jobs.lua and _retention.lua
 --   cancelled       a CancelReason in `models`, if the job must not run again: see _cancelled_jobs.lua
+--   cancelled_by    who has cancelled it, unless that was Celery's revoke()
 --   cancelled_at    when such a job has ended (microseconds, as text)
 --   has_failed      true if Celery had recorded the failure of such a job by then
 --   reports         how often a slot has claimed a failed or cancelled job, to tell Celery
 --   superseded      true if a later job with the same id, task and tenant has succeeded
+--   run_time_us     of the last attempt of a failed or succeeded job, as its slot has measured it (text)
 -- These fields are changes to the message, which JobRecord in `models` applies:
+--   runs, attempts  its latest runs under this record, and how many attempts have ended under it: see _runs.lua
 --   redelivered_at  when the job has returned after a start (ms)
 --   properties      JSON with the job's checkpoint and the times of its back-off
 --   merged          true if the message is that of a later call of a debounced job
@@ -123,7 +126,7 @@ end
 
 -- Return whether a job's message alone would not describe the job. A cancelled one must not lose its mark.
 function jobs.has_changes(job)
-  return job.redelivered_at or job.properties or job.merged or job.cancelled
+  return job.redelivered_at or job.properties or job.merged or job.runs or job.cancelled
 end
 
 -- Return a digest that changes with a job's record and its message. JobRecord.digest is the Python side.
@@ -150,12 +153,16 @@ function jobs.delete(ref)
   end
 end
 
--- Return the key of the sorted set with a queue's scheduled, failed or succeeded jobs.
+-- Return the key of the sorted set with a queue's scheduled or finished jobs in a state. See also _history.lua.
 function jobs.get_set(queue, state)
   if state == models.RecordState.SCHEDULED then
     return keys.scheduled(queue)
+  elseif state == models.RecordState.FAILED then
+    return keys.failed(queue)
+  elseif state == models.RecordState.SUCCEEDED then
+    return keys.history(queue)
   end
-  return state == models.RecordState.FAILED and keys.failed(queue) or keys.succeeded(queue)
+  return state == models.RecordState.CANCELLED and keys.cancelled(queue) or keys.expired(queue)
 end
 
 -- Return the member of the queue's `by_tenant` for a job in such a set.
@@ -164,7 +171,7 @@ local function get_tenant_member(job)
   return ids.tenant_index(tenant, job.state) .. job.member
 end
 
--- Make a job scheduled, failed or succeeded, and save it. The members of those sets are '<time>:<stamp> <reference>'.
+-- Make a job scheduled or finished, and save it. The members of those sets are '<time>:<stamp> <reference>'.
 -- They have equal scores, so jobs are sorted by their time in microseconds, and equal times by arrival.
 function jobs.file(job, state, time_ms)
   -- format() would end the reference at its zero byte.

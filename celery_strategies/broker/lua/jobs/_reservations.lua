@@ -103,20 +103,24 @@ function reservations.get_job(reservation)
   end
 end
 
--- End a reserved job for good, and delete it. But if its `stats_entry` says that it has succeeded, and its worker's
--- field `keep_succeeded` is above 0, return its record, which the caller must pass to finished.add_success().
-function reservations.end_job(reservation, stats_entry, keep_succeeded)
+-- End a reserved job for good, and delete it. But if its worker has `history_settings`, and the job has succeeded, is
+-- cancelled or has expired, return its record and that RecordState, for history.add_reserved(). `discarded_as` is the
+-- state of a job that Celery has discarded.
+function reservations.end_job(reservation, stats_entry, history_settings, discarded_as)
   hooks.notify('on_ended', reservation)
-  local has_succeeded = stats_entry and stats_entry:find('^%d+ succeeded:')
-  if has_succeeded then
+  local state = discarded_as
+  if stats_entry and stats_entry:find('^%d+ succeeded:') then
+    state = models.RecordState.SUCCEEDED
     superseded.mark_earlier(reservation)
+  elseif reservation.cancelled and not reservation.has_successor then
+    state = models.RecordState.CANCELLED
   end
-  local is_kept = has_succeeded and keep_succeeded and keep_succeeded ~= '0'
+  local is_kept = state and history_settings and history_settings ~= ''
   local job = is_kept and not ids.parse_broadcast_queue(reservation.queue) and reservations.get_job(reservation)
   if not job then
     jobs.delete(reservation.job)
   end
-  return job
+  return job, state
 end
 
 return reservations

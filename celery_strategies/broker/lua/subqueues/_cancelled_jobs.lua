@@ -3,7 +3,8 @@
 -- A waiting job ends at once. A running job is only marked. Its slot usually sees the mark and tells Celery itself. If
 -- the job is put back or fails instead, settlement.release() or failed_jobs.add() ends it.
 --
--- The record of a cancelled job stays until Celery has been told: see claim_report.lua. Nothing counts or lists it.
+-- The record of a cancelled job stays until Celery has been told: see claim_report.lua. Nothing counts or lists it
+-- until then. Afterwards it may join the history.
 local hooks = require('hooks')
 local jobs = require('jobs')
 local reservations = require('reservations')
@@ -16,7 +17,7 @@ local cancelled_jobs = {}
 function cancelled_jobs.add(job, claimed_until)
   hooks.notify('on_cancelled', job)
   hooks.notify('on_deleted', job)
-  job.state = models.RecordState.CANCELLED
+  job.state = models.RecordState.UNREPORTED
   job.cancelled_at = clock.now_us
   jobs.save(job)
   jobs.request_report(job, claimed_until)

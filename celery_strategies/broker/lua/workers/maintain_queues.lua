@@ -74,7 +74,7 @@ for i = 2, #ARGV, 2 do
   hooks.maintain(queue)
   table.insert(stalled_ms, observe_next_job(queue, ARGV[i + 1]))
 end
-for _, kind in ipairs({ 'succeeded', 'evictable' }) do
+for _, kind in ipairs({ 'history', 'evictable' }) do
   for _, queue in ipairs(retention.sample_queues(kind, SAMPLED_QUEUES)) do
     finished.trim(queue)
   end

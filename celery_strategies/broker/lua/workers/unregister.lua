@@ -14,6 +14,7 @@ local failed_jobs = require('failed_jobs')
 local limits = require('limits')
 local queues = require('queues')
 local reservations = require('reservations')
+local runs = require('runs')
 local settlement = require('settlement')
 local stats = require('stats')
 local workers = require('workers')
@@ -109,9 +110,14 @@ local function settle(reservation, job, stage)
     local reason = stage == models.JobStage.STARTED and get_failure_reason(reservation, job)
     if reason then
       local details = { reason = reason, cause = models.FailureCause.WORKER_LOST, started = true }
+      details.is_lost = only_if_stale or nil
       failed_jobs.add(reservation, job, details)
       failed = failed + (job.cancelled and 0 or 1)
     else
+      if stage == models.JobStage.STARTED then
+        local outcome = crashed and models.RunOutcome.CRASHED or models.RunOutcome.REQUEUED
+        runs.add(job, only_if_stale and models.RunOutcome.LOST or outcome)
+      end
       settlement.requeue_front(reservation, job)
       requeued = requeued + (job.cancelled and 0 or 1)
       if only_if_stale then -- The job may still be running: see checkpoint.lua.

@@ -1,0 +1,50 @@
+"""Count a queue's backlog by task. Nothing indexes jobs by task, so a long backlog is sampled."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from random import Random
+from typing import NamedTuple
+
+from celery_strategies.admin.messages import summarize_message
+from celery_strategies.admin.snapshot import Snapshot
+from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
+from celery_strategies.partitions import PartitionStore
+
+#: With this many jobs, a task's share is rarely off by more than six percentage points.
+SAMPLE_SIZE = 300
+
+
+class WaitingTasks(NamedTuple):
+    """The tasks of a queue's waiting, throttled and paused jobs."""
+
+    #: The largest count is first. None stands for messages that name no task.
+    counts: dict[str | None, int]
+    is_estimate: bool
+
+
+def count_waiting_tasks(store: PartitionStore, snapshot: Snapshot, queue: str) -> WaitingTasks:
+    """Read up to ``SAMPLE_SIZE`` jobs from the lists that a recent snapshot has for a queue."""
+    parts = {
+        name: part.queues[queue] for name, part in snapshot.parts.items() if queue in part.queues
+    }
+    total = sum(job_list.total for part in parts.values() for job_list in part.job_lists)
+    # Evenly spaced positions could all hit the same step of a pattern that a producer repeats.
+    positions = sorted(Random(0).sample(range(total), min(total, SAMPLE_SIZE)))
+    counts = defaultdict[str | None, int](int)
+    start = 0
+    for name, part in parts.items():
+        places = []
+        for job_list in part.job_lists:
+            end = start + job_list.total
+            chosen = positions[bisect_left(positions, start) : bisect_left(positions, end)]
+            places += [(job_list, (position - start) % job_list.length) for position in chosen]
+            start = end
+        reader = MessageReader(store.partitions.get(name or None), with_bodies=False)
+        for message in reader.read_places(places):
+            counts[summarize_message(parse_envelope(message)).task] += 1
+    is_estimate = total > SAMPLE_SIZE
+    scale = total / max(1, sum(counts.values())) if is_estimate else 1
+    ranked = sorted(counts.items(), key=lambda item: -item[1])
+    return WaitingTasks({task: round(scale * count) for task, count in ranked}, is_estimate)
