@@ -23,7 +23,8 @@ STALE_SECONDS = 30
 class Cache(Generic[T]):
     """The latest result of a function. It runs in a thread, so that a slow or frozen Redis holds up no page."""
 
-    def __init__(self, read: Callable[[], T]) -> None:
+    def __init__(self, read: Callable[[], T], min_lifetime: float = 1) -> None:
+        self._min_lifetime = min_lifetime
         self._read = read
         self._lock = Lock()
         self._thread: Thread | None = None
@@ -59,5 +60,5 @@ class Cache(Generic[T]):
         except Exception as error:
             self.error = f"Reading from Redis has failed with {type(error).__name__}."
             raise
-        lifetime = max(1, IDLE_TO_CPU_RATIO * (time.thread_time() - cpu_start))
+        lifetime = max(self._min_lifetime, IDLE_TO_CPU_RATIO * (time.thread_time() - cpu_start))
         self._expires_at = time.monotonic() + lifetime

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import zlib
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import datetime
 from functools import cached_property, partial
 from typing import Literal, NamedTuple
@@ -71,13 +72,25 @@ class Charts:
         cache = get_dashboard().cache(_read_history, finest.retention)
         parts = defaultdict[float, list[UsageByTenant]](list)
         for name, intervals in (cache.get() or {}).items():
-            for each in intervals if queue in (None, name) else ():
+            for each in _fill_backlogs(intervals) if queue in (None, name) else ():
                 if each.end > start and (end is None or each.start < end):
                     parts[each.start // finest.interval].append(each)
         g.warning = g.warning or cache.error
+        self._intervals = [UsageByTenant.add_up_queues(parts[number]) for number in sorted(parts)]
+        queues = snapshot.select_queues(queue) if queue in (None, *snapshot.queues) else []
+        #: The time and the backlog of the snapshot, if the range reaches until then.
+        self._latest = (
+            (snapshot.now, sum(queue.counts.backlog for queue in queues))
+            if self.end >= now
+            else None
+        )
+        #: Whether a queue has a backlog, but no worker that would record it.
+        self.is_backlog_stale = any(
+            queue.counts.backlog and not queue.consumers for queue in queues
+        )
         self.steps: list[UsageByTenant] = []
-        for number in sorted(parts):
-            step = UsageByTenant.add_up(parts[number])
+        for interval in self._intervals:
+            step = interval
             if self.steps and min(step.seconds, self.steps[-1].seconds) < MIN_STEP_SECONDS:
                 step = UsageByTenant.add_up([self.steps.pop(), step])
             self.steps.append(step)
@@ -141,6 +154,34 @@ class Charts:
         p50 = Line("p50", "green", "dashed", lambda step: select(step).p50_wait)
         return self._draw("seconds", p95, p50)
 
+    def draw_backlog(self) -> dict[str, object] | None:
+        """Return the chart of the backlog at the end of each interval, and of its peak there."""
+        points = [(step.end, step.backlog or 0, step.peak_backlog) for step in self._intervals]
+        if not points:
+            return None
+        if self._latest:  # The last point must agree with the figures above the chart.
+            time, backlog = self._latest
+            points[-1] = max(time, points[-1][0]), backlog, max(backlog, points[-1][2])
+        points.insert(0, (self._intervals[0].start, *points[0][1:]))
+        times, backlogs, peaks = zip(*points, strict=True)
+        lines = [
+            {
+                "label": "backlog",
+                "color": "orange",
+                "style": "line",
+                "values": backlogs,
+                "overall": f"{backlogs[-1]:,} {'now' if self._latest else 'at the end'}",
+            },
+            {
+                "label": "peak",
+                "color": "others",
+                "style": "dashed",
+                "values": peaks,
+                "overall": f"{max(peaks):,}",
+            },
+        ]
+        return {"unit": "jobs", "times": times, "lines": lines}
+
     def _draw(self, unit: str, *lines: Line) -> dict[str, object] | None:
         """Return the data for ``static/charts.js``, or None if nothing was measured. *unit* is a key of ``FORMATS``."""
         if not self.steps or lines[0].measure(self.whole) is None:
@@ -158,6 +199,17 @@ class Charts:
             for label, color, style, measure in lines
         ]
         return {"unit": unit, "times": times, "lines": data}
+
+
+def _fill_backlogs(intervals: list[UsageByTenant]) -> Iterator[UsageByTenant]:
+    """Yield a queue's intervals. One without a report has the backlog of the one before it."""
+    backlog = 0
+    for interval in intervals:
+        if interval.backlog is None:
+            yield replace(interval, backlog=backlog, peak_backlog=backlog)
+        else:
+            backlog = interval.backlog
+            yield interval
 
 
 def _get_stats(task: str | None, step: UsageByTenant) -> Stats:

@@ -22,9 +22,11 @@ DEFINITIONS = {
     "running": "Jobs that a slot has reserved.",
     "failed": "Jobs that are kept after their last attempt has failed, or because no worker could run them.",
     "succeeded": "The newest jobs that have succeeded, as many as strategies_keep_succeeded keeps. Not a total.",
+    "cancelled": "The newest jobs that were cancelled or revoked. They are kept together with the succeeded ones.",
+    "expired": "The newest jobs that a worker has discarded as expired. They are kept in the same way.",
     "backlog": "The waiting, throttled and paused jobs.",
-    "wait": "The age of the oldest waiting job, from its publication, ETA or yield. A wait for a limit of a tenant "
-    "or task counts only for the tenant. >= marks a lower bound.",
+    "wait": "The age of the oldest waiting job, from its publication, ETA or yield. It may wait for a slot or "
+    "for a limit. Paused jobs do not count. >= marks a lower bound.",
     "throughput": "Attempts that have ended: in the range of the chart, or in a table in the last five minutes.",
     "failure rate": "Failed jobs as a share of those that succeeded or failed, in the same time.",
     "mean run time": "Of the attempts that have ended in the same time.",
@@ -32,6 +34,7 @@ DEFINITIONS = {
     "busy slots": "Slots of live workers that have reserved a job.",
     "workers": "Live workers with -P strategies. Stock workers are not shown.",
     "consumers": "Live workers with -P strategies that consume the queue, apart from standby and stopping ones.",
+    "release": "The version of celery-strategies that the worker runs.",
     "heartbeat": "The time since the worker last renewed its lease.",
     "fair share": "How many of the queue's running jobs the tenant's weight and demand entitle it to.",
     "weight": "A tenant with weight 3 gets three times the share of a tenant with weight 1.",
@@ -114,6 +117,7 @@ WORKER_COLUMNS: list[Column[Worker]] = [
     Column("queues", lambda worker: ", ".join(worker.queues), is_text=True),
     Column("pool", lambda worker: worker.pool, is_text=True),
     Column("strategy", lambda worker: worker.strategy, is_text=True),
+    Column("release", lambda worker: worker.release, is_text=True),
     Column("busy slots", lambda worker: len(worker.running_jobs)),
     Column("heartbeat", lambda worker: -worker.last_heartbeat),
 ]

@@ -27,9 +27,13 @@ class Dashboard:
         self.search_lock = Lock()
         self._caches: dict[object, Cache[Any]] = {}
 
-    def cache(self, read: Callable[..., T], *arguments: object) -> Cache[T]:
+    def cache(
+        self, read: Callable[..., T], *arguments: object, min_lifetime: float = 1
+    ) -> Cache[T]:
         """Return the cache of ``read(dashboard, *arguments)``. The arguments must come from a bounded set."""
-        return self._caches.setdefault((read, arguments), Cache(lambda: read(self, *arguments)))
+        return self._caches.setdefault(
+            (read, arguments), Cache(lambda: read(self, *arguments), min_lifetime)
+        )
 
     def read_snapshot(self) -> Snapshot:
         """Take a snapshot."""

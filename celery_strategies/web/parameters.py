@@ -16,6 +16,7 @@ TEXT_FILTERS = (
     "queue",
     "task",
     "tenant",
+    "id_prefix",
     "root_id",
     "arguments",
     "error",

@@ -10,7 +10,8 @@ from jinja2 import StrictUndefined
 from markupsafe import Markup
 
 from celery_strategies.admin import FetchStep, formatting
-from celery_strategies.admin.snapshot import COUNTED_STATES, get_percent
+from celery_strategies.admin.jobs.search import UUID_PATTERN
+from celery_strategies.admin.snapshot import COUNTED_STATES, HISTORY_STATES, get_percent
 from celery_strategies.errors import truncate_line
 from celery_strategies.web.charts import PERIODS
 from celery_strategies.web.columns import DEFINITIONS, UNITS
@@ -30,6 +31,7 @@ def configure_templates(flask_app: Flask, **options: bool) -> None:
         truncate_line=truncate_line,
         wrap_at_dots=wrap_at_dots,
     )
+    environment.tests["uuid"] = UUID_PATTERN.fullmatch
     environment.globals.update(
         options,
         url=build_url,
@@ -37,6 +39,8 @@ def configure_templates(flask_app: Flask, **options: bool) -> None:
         element_id=build_element_id,
         DEFINITIONS=DEFINITIONS,
         FETCH_STEPS=list(FetchStep),
+        HISTORY_HINT=formatting.HISTORY_HINT,
+        HISTORY_STATES=[state.value for state in HISTORY_STATES],
         PAGE_SIZE=PAGE_SIZE,
         PERIODS=PERIODS,
         STATES=[state.value for state in COUNTED_STATES],

@@ -99,7 +99,7 @@ def test_the_overview_draws_its_charts_and_fits_on_one_screen(
     for number in range(20):
         send("a", f"a-queue-with-a-rather-long-name-{number}")
     page.open()
-    page.wait_for_text("Needs attention 21 items")  # One is about persistence.
+    page.wait_for_text("Needs attention 20 items")
     wait_until(lambda: page.browser.find_elements("css selector", "#plot-throughput canvas"))
     page.wait_for_refresh()
     assert len(page.browser.find_elements("css selector", "#plot-throughput canvas")) == 1

@@ -211,13 +211,14 @@ def test_the_overview_shows_what_doctor_finds(app, start_redis, build_client, co
     command("pause --task late")
     findings, text = json.loads(command("doctor --json")), build_client().read()
     assert [each["check"] for each in findings] == ["paused", "eviction", "compatibility"]
-    assert "Needs attention 3 items" in text
+    assert "Needs attention 1 item" in text
+    assert "Advice on your configuration: eviction, compatibility" in text
     assert all("{check} {message} {hint}".format(**each) in text for each in findings)
 
 
 def test_a_list_of_jobs_says_how_many_there_are(client, send):
     send("a " * 60)
-    assert re.search("Waiting 60 .* 1.50 of 60.* The order is fixed", client.read("jobs"))
+    assert re.search("Waiting 60 .* 1.50 of 60.* Running jobs, then by queue", client.read("jobs"))
     assert re.search("1.50, and more match.* Next", client.read("jobs?task=work"))
     assert re.search("51.60 of 60.* Previous", client.read("jobs?task=work&offset=50"))
 

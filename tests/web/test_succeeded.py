@@ -29,9 +29,10 @@ def test_succeeded_jobs_have_a_tab_and_a_page_but_no_column(client, succeeded):
         assert "state=succeeded" not in client.get(path).text
 
 
-def test_without_the_setting_only_a_search_for_succeeded_jobs_mentions_them(build_client):
+def test_without_the_setting_a_search_of_the_history_names_it(build_client):
     client = build_client(show_arguments=True)
-    assert "succeeded" not in client.read("jobs").lower()
+    assert SETTING not in client.read("jobs")
+    assert SETTING in client.read("jobs?state=cancelled")
     assert SETTING in client.read("jobs?state=succeeded")
     assert SETTING in client.read("jobs?arguments=548")
 

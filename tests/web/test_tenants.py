@@ -89,7 +89,7 @@ def test_the_figures_beside_a_chart_agree_with_it(
     send("long", "jobs", "work", 1, tenant="acme")
     worker.run_for(clock, 120, interval=60)
     charts = re.findall("data-chart='(.*?)'", client.get(f"?period={period}").text)
-    slots, throughput, waits = (json.loads(each)["lines"][0] for each in charts)
+    slots, _, throughput, waits = (json.loads(each)["lines"][0] for each in charts)
     text, times = client.read(f"?period={period}"), json.loads(charts[0])["times"]
     assert f"Throughput {throughput['overall']} in {period} Failure rate {failure_rate}.0 %" in text
     assert f"acme {slots['overall']} {waits['overall']} 1 " in text

@@ -5,13 +5,26 @@ const plots = new Map();
 const getHeight = (element) => Number(getComputedStyle(element).getPropertyValue("--height")) || 150;
 const formatNumber = (value) => value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
 
-function formatSeconds(seconds) {
-  const [unit, length] = [["days", 86400], ["h", 3600], ["min", 60]].find(([, size]) => seconds >= 2 * size) ?? ["s", 1];
+const TIME_UNITS = [["days", 86400], ["h", 3600], ["min", 60]];
+
+/** On an axis, all labels have the unit of their `step`. */
+function formatSeconds(seconds, step = seconds / 2) {
+  const [unit, length] = TIME_UNITS.find(([, size]) => step >= size) ?? (step < 0.1 ? ["ms", 0.001] : ["s", 1]);
   return `${formatNumber(seconds / length)} ${unit}`;
 }
 
+// The steps that an axis may take. uPlot's own are decimal, and 400 seconds are no round number of minutes.
+const WHOLE_STEPS = [1, 10, 100, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8].flatMap((power) => [power, 2 * power, 5 * power]);
+const TIME_STEPS = [
+  0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5,
+  ...[1, 60].flatMap((unit) => [1, 2, 5, 10, 15, 30].map((count) => count * unit)),
+  ...[1, 2, 3, 6, 12].map((hours) => hours * 3600),
+  ...WHOLE_STEPS.map((days) => days * 86400),
+];
+const STEPS = { seconds: { incrs: TIME_STEPS }, slots: { incrs: WHOLE_STEPS }, jobs: { incrs: WHOLE_STEPS } };
+
 const formatCount = (noun) => (value) => `${formatNumber(Math.round(100 * value) / 100)} ${noun}${value === 1 ? "" : "s"}`;
-const FORMATS = { seconds: formatSeconds, rate: (value) => `${formatNumber(value)}/s`, slots: formatCount("slot") };
+const FORMATS = { seconds: formatSeconds, rate: (value) => `${formatNumber(value)}/s`, slots: formatCount("slot"), jobs: formatCount("job") };
 
 const formatDay = (time) => new Date(time * 1000).toLocaleDateString(undefined, { day: "numeric", month: "short" });
 
@@ -50,16 +63,16 @@ function createPlot(element, chart) {
     font: "11px system-ui",
   };
   const isStacked = lines[0].style === "area";
-  const isCount = unit === "slots";
+  const isCount = unit === "slots" || unit === "jobs";
   const options = {
     width: element.clientWidth,
     height: getHeight(element),
     padding: [10, 24, 0, 0],
     cursor: { y: false, drag: { x: false }, points: isStacked ? { show: false } : {} },
-    scales: { y: { range: (_, low, high) => [0, 1.1 * (high || 1)] } },
+    scales: { y: { range: (_, low, high) => [0, 1.1 * Math.max(high || 1, isCount ? 1 : 0.001)] } },
     axes: [
-      { ...axis, size: 24, space: 90, values: (_, ticks, index, space, step) => ticks.map((time) => formatTime(time, step)) },
-      { ...axis, size: 68, space: 24, values: (_, ticks) => ticks.map((tick) => (isCount && tick % 1 ? "" : format(tick))) },
+      { ...axis, size: 24, space: 60, incrs: TIME_STEPS.filter((step) => step >= 1), values: (_, ticks, index, space, step) => ticks.map((time) => formatTime(time, step)) },
+      { ...axis, ...STEPS[unit], size: 68, space: 24, values: (_, ticks, index, space, step) => ticks.map((tick) => format(tick, step)) },
     ],
     bands: lines.flatMap(({ style }, index) => (style === "area" && index ? [{ series: [index + 1, index] }] : [])),
     series: [

@@ -37,6 +37,7 @@ function refresh() {
 
 Idiomorph.defaults.callbacks.beforeNodeMorphed = (current, next) => {
   if (current.dataset?.chart) current.dataset.chart = next.dataset.chart;
+  if (current.open) next.open = true; // A refresh must not fold what the user has unfolded.
   return !current.matches?.("[data-keep], [data-chart]");
 };
 

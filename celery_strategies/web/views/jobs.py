@@ -4,19 +4,29 @@ from __future__ import annotations
 
 from itertools import islice
 
-from flask import Blueprint, Response, abort, request
+from flask import Blueprint, Response, abort, current_app, request
 
-from celery_strategies.admin import AuditEntry, JobPage, JobSelector, JobState, Snapshot
+from celery_strategies.admin import (
+    AuditEntry,
+    Explanation,
+    JobPage,
+    JobSelector,
+    JobState,
+    Snapshot,
+)
 from celery_strategies.admin.formatting import format_audit_details
 from celery_strategies.admin.snapshot import JobCounts
 from celery_strategies.web.context import get_dashboard, get_snapshot
 from celery_strategies.web.parameters import Filters, build_selector, get_filters, get_integer
 from celery_strategies.web.rendering import render
 from celery_strategies.web.tables import PAGE_SIZE
+from celery_strategies.web.timeline import build_timeline
 from celery_strategies.web.views.job_actions import JOB_ACTIONS
 
 #: Seconds after which a list shows what it has found so far, and offers a longer search.
 LIST_TIMEOUT = 0.7
+#: The same for the slowest jobs and for a workflow, which are wrong unless all jobs were read.
+FULL_LIST_TIMEOUT = 5
 #: Seconds that the longer search, and the search for an id, may take.
 SEARCH_TIMEOUT = 20
 
@@ -29,22 +39,46 @@ def list_jobs() -> Response:
     snapshot, filters = get_snapshot(), get_filters()
     selector = build_selector(filters)
     counts, states = _count_by_state(snapshot, filters), selector.get_states()
+    slowest = request.args.get("sort") == "slowest"
     return render(
         "jobs.html",
         filters=filters,
-        page=_read_page(selector),
+        page=_read_page(selector, slowest=slowest),
         offset=get_integer("offset"),
         counts=counts,
-        keeps_succeeded=any(worker.keep_succeeded for worker in snapshot.workers)
-        or any(queue.counts.succeeded for queue in snapshot.queues.values()),
-        total=sum(counts[state.value] for state in states) if counts else None,
-        verbs={name: verb for name, verb in JOB_ACTIONS.items() if verb.states & states},
+        slowest=slowest,
+        total=sum(counts[state.value] for state in states) if counts and not slowest else None,
+        # The slowest jobs are only some of those that the filters match, and that a verb would change.
+        verbs={
+            name: verb for name, verb in JOB_ACTIONS.items() if verb.states & states and not slowest
+        },
     )
 
 
 @blueprint.get("/job")
 def show_job() -> Response:
-    """Show the job ``id``, and why it waits. ``queue``, ``tenant`` and ``fingerprint`` narrow the search."""
+    """Show a job, its runs, and why it waits."""
+    explanation = _explain()
+    if (job := explanation.job) is None:
+        return render("ended.html", job_id=request.args["id"].strip(), explanation=explanation)
+    return render(
+        "job.html", job=job, explanation=explanation, bars=build_timeline(job, get_snapshot().now)
+    )
+
+
+@blueprint.get("/return-value")
+def show_return_value() -> Response:
+    """Return a dialog with what a job has returned."""
+    if not current_app.jinja_env.globals["show_arguments"]:
+        raise ValueError("return values are shown only on a dashboard with --arguments")
+    job = _explain().job
+    with get_dashboard().open_client() as client:
+        value = client.get_return_value(job or request.args["id"].strip())
+    return render("dialogs/return_value.html", value=value)
+
+
+def _explain() -> Explanation:
+    """Find the job ``id``. ``queue``, ``tenant`` and ``fingerprint`` narrow the search."""
     dashboard, job_id = get_dashboard(), request.args.get("id", "").strip()
     if not job_id:
         raise ValueError("a job id is required")
@@ -52,7 +86,7 @@ def show_job() -> Response:
         abort(503, "Other searches are in progress. This page tries again.")
     try:
         with dashboard.open_client() as client:
-            explanation = client.explain(
+            return client.explain(
                 job_id,
                 queue=request.args.get("queue"),
                 tenant=request.args.get("tenant"),
@@ -64,11 +98,6 @@ def show_job() -> Response:
         abort(400, "The search timed out. `celery strategies explain` has no time limit.")
     finally:
         dashboard.search_lock.release()
-    if explanation.job is None:
-        return render(
-            "error.html", title="Job ended", message=f"Job {job_id} {explanation.description}"
-        )
-    return render("job.html", job=explanation.job, explanation=explanation)
 
 
 @blueprint.get("/worker")
@@ -101,12 +130,18 @@ def _get_text(entry: AuditEntry) -> str:
     return f"{entry.user or ''} {entry.interface} {entry.action} {details}".lower()
 
 
-def _read_page(selector: JobSelector) -> JobPage:
+def _read_page(selector: JobSelector, *, slowest: bool = False) -> JobPage:
     """Read the page of jobs that the URL's ``offset`` and ``search=long`` ask for."""
-    timeout = SEARCH_TIMEOUT if request.args.get("search") == "long" else LIST_TIMEOUT
+    timeout = FULL_LIST_TIMEOUT if slowest or selector.root_id else LIST_TIMEOUT
+    if request.args.get("search") == "long":
+        timeout = SEARCH_TIMEOUT
     with get_dashboard().open_client() as client:
         return client.list_jobs(
-            selector, offset=get_integer("offset"), limit=PAGE_SIZE, timeout=timeout
+            selector,
+            offset=get_integer("offset"),
+            limit=PAGE_SIZE,
+            slowest=slowest,
+            timeout=timeout,
         )
 
 

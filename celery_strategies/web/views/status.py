@@ -8,6 +8,8 @@ from dataclasses import replace
 from flask import Blueprint, Response, abort, request
 
 from celery_strategies.admin import FailureGroup, JobSelector
+from celery_strategies.admin.connection import describe_errors
+from celery_strategies.admin.jobs.waiting_tasks import WaitingTasks, count_waiting_tasks
 from celery_strategies.admin.snapshot import JobCounts, Task
 from celery_strategies.admin.tenants import build_rows, build_summary
 from celery_strategies.admin.wait import get_oldest
@@ -16,6 +18,9 @@ from celery_strategies.web.charts import Charts
 from celery_strategies.web.context import Dashboard, get_dashboard, get_snapshot
 from celery_strategies.web.rendering import render
 from celery_strategies.web.tables import Table, build_table
+
+#: Seconds for which a queue's waiting tasks are cached, because counting them reads hundreds of messages.
+WAITING_TASKS_LIFETIME = 10
 
 blueprint = Blueprint("status", __name__)
 
@@ -36,7 +41,11 @@ def overview() -> Response:
         counts=vars(JobCounts.add_up(queue.counts for queue in queues)),
         wait=get_oldest(queue.wait for queue in queues),
         workers=workers,
+        # A heartbeat may not have counted the newest slots yet.
+        slots=sum(max(worker.slots, len(worker.running_jobs)) for worker in workers),
+        orphaned=sum(not job.worker_is_alive for queue in queues for job in queue.running_jobs),
         charts=charts,
+        silenced=sorted(get_dashboard().checker.settings.silenced_checks),
         findings=get_dashboard().cache(Dashboard.run_checks).get(),
         queues=sorted(
             queues, key=lambda queue: (not queue.limit.paused_until, -queue.counts.backlog)
@@ -65,8 +74,10 @@ def show_queue() -> Response:
         for name, activity in queue.activity_by_task.items()
     ]
     tenants = sorted(queue.tenants.values(), key=lambda tenant: -tenant.running)
+    waiting = get_dashboard().cache(_count_waiting_tasks, name, min_lifetime=WAITING_TASKS_LIFETIME)
     return render(
         "queue.html",
+        waiting=waiting.get() if queue.counts.backlog else None,
         queue=queue,
         charts=Charts(snapshot, queue.name),
         tenants=build_table(
@@ -137,6 +148,13 @@ def _group_failures(dashboard: Dashboard, queue: str | None) -> Sequence[Failure
     """Read every failed job of a queue, or of all."""
     selector = JobSelector(queue=queue) if queue else JobSelector()
     return dashboard.reader.group_failures(selector)
+
+
+def _count_waiting_tasks(dashboard: Dashboard, queue: str) -> WaitingTasks | None:
+    """Count the backlog of a queue by task."""
+    snapshot = dashboard.cache(Dashboard.read_snapshot).get()
+    with describe_errors(dashboard.app, dashboard.reader.store):
+        return count_waiting_tasks(dashboard.reader.store, snapshot, queue) if snapshot else None
 
 
 def _build_task_table(tasks: Iterable[Task], prefix: str = "") -> Table[Task]:
