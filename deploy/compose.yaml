@@ -40,7 +40,7 @@ services:
     command: celery -A proj strategies web --host 0.0.0.0
     # There is no default password: this service refuses to start until you set the variable.
     environment: { <<: *environment, CELERY_WEB_PASSWORD: "${CELERY_WEB_PASSWORD:-}" }
-    ports: ["127.0.0.1:5555:5555"]
+    ports: ["127.0.0.1:8555:8555"]
 
 volumes:
   redis:

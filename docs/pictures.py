@@ -26,7 +26,7 @@ from tools import environment  # noqa: E402
 if __name__ == "__main__":
     environment.activate()
 
-from celery import Celery  # noqa: E402
+from celery import Celery, Task, chord  # noqa: E402
 
 from celery_strategies.admin import Actor, Client, JobSelector  # noqa: E402
 from tests.support.redis_server import RedisServer, free_port  # noqa: E402
@@ -65,6 +65,10 @@ PAGES = {
     "jobs": "jobs",
     "failed-jobs": "jobs?state=failed",
     "failed-job": "job?id={failed}",
+    "timeline": "job?id={retried}",
+    "workflow": "jobs?root_id={workflow}",
+    "slowest": "jobs?sort=slowest",
+    "cancelled": "jobs?state=cancelled",
     "queue": "queue?name=reports",
     "tenant": "tenant?name=acme",
     "task": "task?name=shop.reports.build",
@@ -72,7 +76,7 @@ PAGES = {
     **{name: name for name in ("queues", "tasks", "workers", "limits", "audit-log", "simulator")},
     "tenants": "tenants?period=10 min",
 }
-DOCUMENTED_PAGES = ("overview", "tenants", "failed-jobs", "job")
+DOCUMENTED_PAGES = ("overview", "tenants", "failed-jobs", "job", "timeline")
 SIZES = {"": (1280, 830), "-phone": (390, 1300)}
 #: Long enough to fill the charts, and for the heavy tenant to crowd out the others.
 LOAD_SECONDS = 240
@@ -94,6 +98,12 @@ def make_app(settings: dict[str, object]) -> Celery:
     @app.task(name="shop.reports.export_everything")
     def export_everything() -> None:
         time.sleep(HEAVY_SECONDS)
+
+    @app.task(name="shop.payments.charge", bind=True)
+    def charge(task: Task, order: int) -> None:
+        time.sleep(random.uniform(1, 3))
+        if task.request.retries < 2:
+            raise task.retry(exc=TimeoutError("the bank has not replied"), countdown=1)
 
     return app
 
@@ -122,14 +132,28 @@ def make_changes(app: Celery) -> None:
     control.pause(task="shop.search.reindex")
     control.set_limit(queue="reports", tenant="hooli", to=1)
     control.set_weight(2, queue="reports", tenant="globex")
+    options = {"queue": "alerts", "headers": {"fair_key": "globex"}}
+    charge = app.tasks["shop.payments.charge"]
+    members = [
+        charge.si(4711 + number).set(countdown=3600 * (number // 2), **options)
+        for number in range(4)
+    ]
+    chord(members, app.tasks["shop.emails.send_receipt"].si(1)).delay()
+    control.cancel(JobSelector(queue="emails", states=["scheduled"]))
 
 
 def find_job_ids(app: Celery) -> dict[str, str]:
-    """Return the ids of a job that cannot start, and of a failed one."""
+    """Return the ids of a job that cannot start, a failed one, a retried one, and its workflow."""
     jobs = Client(app)
     waiting = jobs.list_jobs(JobSelector(queue="reports", tenant="stark", states=["paused"]))
     failed = jobs.list_jobs(JobSelector(error="TimeoutError"))
-    return {"waiting": waiting.jobs[-1].id, "failed": failed.jobs[0].id}
+    retried = jobs.list_jobs(JobSelector(task="*.charge", states=["succeeded"])).jobs[0]
+    return {
+        "retried": retried.id,
+        "workflow": retried.workflow_id,
+        "waiting": waiting.jobs[-1].id,
+        "failed": failed.jobs[0].id,
+    }
 
 
 def take_pictures(page: DashboardPage, app: Celery, folder: Path, docs_only: bool) -> None:
@@ -181,7 +205,9 @@ def main(folder: Path, docs_only: bool) -> None:
         settings = {
             "broker_url": redis.url,
             "task_default_queue": "reports",
+            "result_backend": redis.url,
             "strategies_fair_share": True,
+            "strategies_keep_succeeded": 1000,
         }
         app = make_app(settings)
         for name, queues in WORKERS.items():
@@ -194,7 +220,7 @@ def main(folder: Path, docs_only: bool) -> None:
             stack.enter_context(closing(worker))
         # The dashboard shows the app's name in the commands that it suggests.
         (home / "shop.py").write_text("from docs.pictures import app")
-        command = ("-m", "celery", "-A", "shop", "strategies", "web")
+        command = ("-m", "celery", "-A", "shop", "strategies", "web", "--arguments")
         dashboard = DashboardServer(home, redis.url, settings, command=command)
         stack.enter_context(closing(dashboard))
         stop = Event()

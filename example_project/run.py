@@ -28,7 +28,7 @@ def main() -> None:
         action="store_true",
         help="use a Redis Cluster of three primaries with replicas",
     )
-    parser.add_argument("--port", type=int, default=5555, help="the dashboard's port")
+    parser.add_argument("--port", type=int, default=8555, help="the dashboard's port")
     options = parser.parse_args()
     environment.activate("web" if options.dashboard else None)
 

@@ -10,7 +10,7 @@ spec:
       labels: { app: dashboard }
     spec:
       containers:
-        # Listens only inside the pod. Open it with: kubectl port-forward deployment/dashboard 5555
+        # Listens only inside the pod. Open it with: kubectl port-forward deployment/dashboard 8555
         - name: web
           image: proj
           args: [celery, -A, proj, strategies, web]
