@@ -67,9 +67,8 @@ else:
     if LIBRARY in ("fair", "recommended", "history"):
         app.conf.strategies_fair_share = lambda publication: publication.argument("tenant")
     if LIBRARY == "history":
-        app.conf.strategies_keep_succeeded = (
-            100  # Few enough that each job soon pushes out another.
-        )
+        # Few enough that each job soon pushes out another.
+        app.conf.strategies_keep_succeeded = 100
     if LIBRARY in ("recommended", "history"):
         # An earlier commit may lack the strategy.
         strategies = import_module("celery_strategies.strategies").STRATEGIES

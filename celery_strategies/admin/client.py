@@ -8,6 +8,7 @@ import time
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import wraps
 from itertools import islice
@@ -39,7 +40,12 @@ from celery_strategies.admin.jobs.operation import Operation, ProgressCallback
 from celery_strategies.admin.jobs.results import read_result
 from celery_strategies.admin.jobs.revokes import is_remembered
 from celery_strategies.admin.jobs.search import SHORT_ID_PATTERN, UUID_PATTERN, Search, StoreSearch
-from celery_strategies.admin.jobs.workflows import find_later_steps, rejoin_chord
+from celery_strategies.admin.jobs.workflows import (
+    WORKFLOW_TIMEOUT,
+    find_later_steps,
+    find_workflow_id,
+    rejoin_chord,
+)
 from celery_strategies.admin.messages import read_first_sent_at, rewrite_message
 from celery_strategies.admin.models import (
     CancelResult,
@@ -315,10 +321,20 @@ class Client:
         """
         scope: dict[str, Any] = {"queue": queue, "tenant": tenant, "fingerprint": fingerprint}
         selector = JobSelector(**{name: value for name, value in scope.items() if value})
-        task_id = self._complete_id(str(task_id), selector, timeout)
-        for job in self._find_jobs(
-            selector.replace(ids=[task_id]), timeout, thorough=timeout == math.inf
-        ).values():
+        deadline = time.monotonic() + timeout
+
+        def find(whole_id: str) -> dict[str, Job]:
+            return self._find_jobs(
+                selector.replace(ids=[whole_id]),
+                deadline - time.monotonic(),
+                thorough=timeout == math.inf,
+            )
+
+        task_id = str(task_id)
+        found = find(task_id)
+        if not found and (whole_id := self._complete_id(task_id, selector, deadline)):
+            found = find(whole_id)
+        for job in found.values():
             if not snapshot or any(each.unlisted for each in snapshot.queues.values()):
                 snapshot = self.get_snapshot(tenant=job.tenant)
             if job.queue not in snapshot.queues:
@@ -331,26 +347,43 @@ class Client:
                 raise JobNotFoundError(
                     f"{error}. Or it is in another queue: only {queue} was searched"
                 ) from None
+            if workflow_id := self._find_workflow_id(task_id, selector, deadline):
+                raise JobNotFoundError(
+                    f"job {task_id} not found: the id belongs to the workflow {workflow_id}, "
+                    "but to none of its jobs in the broker",
+                    workflow_id,
+                ) from None
             raise
 
-    def _complete_id(self, text: str, scope: JobSelector, timeout: float) -> str:
-        """Return the one UUID that begins with a text, or else the text. Other ids must be exact: 12 is not 123."""
+    def _find_workflow_id(self, result_id: str, scope: JobSelector, deadline: float) -> str | None:
+        """Return the workflow that has a group or a later step with a UUID, if a short search finds it."""
+        if UUID_PATTERN.fullmatch(result_id) and not scope.queue:
+            with suppress(TimeoutError):
+                search = Search(
+                    self.app,
+                    self.store,
+                    scope,
+                    min(WORKFLOW_TIMEOUT, deadline - time.monotonic()),
+                    thorough=deadline == math.inf,
+                )
+                return find_workflow_id(self.app, self.store, search, result_id)
+        return None
+
+    def _complete_id(self, text: str, scope: JobSelector, deadline: float) -> str | None:
+        """Return the one UUID that begins with a text. Other ids must be exact: 12 is not 123."""
         if not SHORT_ID_PATTERN.fullmatch(text):
-            return text
+            return None
         search = Search(
             self.app,
             self.store,
             scope.replace(id_prefix=text),
-            timeout,
-            thorough=timeout == math.inf,
+            deadline - time.monotonic(),
+            thorough=deadline == math.inf,
         )
-        ids = {job.id for job in search}
-        uuids = sorted(filter(UUID_PATTERN.fullmatch, ids))
-        if text in ids or not uuids:
-            return text
+        uuids = sorted({job.id for job in search if UUID_PATTERN.fullmatch(job.id)})
         if len(uuids) > 1:
             raise JobNotFoundError(f"several ids begin with {text}: {format_names(uuids)}")
-        return uuids[0]
+        return uuids[0] if uuids else None
 
     @_connected
     def get_return_value(self, job: Job | str) -> str:
@@ -363,11 +396,17 @@ class Client:
             Its `repr`, cut after 2,000 characters. Escape it before you put it in HTML.
 
         Raises:
-            StrategiesError: There is no such value, or it is hidden because the job's arguments are.
+            StrategiesError: There is no such value, or it is hidden because of `keep_failed=False`.
         """
-        if isinstance(job, Job):
-            return read_result(self.app, job.id, job)
-        return read_result(self.app, job, self.get_job(job))
+        task_id = job.id if isinstance(job, Job) else job
+        succeeded = self.list_jobs(
+            JobSelector(ids=[task_id], states=[JobState.SUCCEEDED]), limit=None
+        ).jobs
+        if len({(other.tenant, other.task) for other in succeeded}) > 1:
+            raise StrategiesError(
+                "the return value is hidden, because another tenant or task has used the same id"
+            )
+        return read_result(self.app, task_id, job if isinstance(job, Job) else self.get_job(job))
 
     @_connected
     def list_jobs(
@@ -394,12 +433,13 @@ class Client:
             selector = selector.replace(states=states)
         search = Search(self.app, self.store, selector, timeout, thorough=timeout == math.inf)
         jobs, timed_out, was_classifying = [], False, search.is_classifying()
+        candidates = (
+            search
+            if slowest
+            else islice(search, offset, None if limit is None else offset + limit + 1)
+        )
         try:
-            for job in (
-                search
-                if slowest
-                else islice(search, offset, None if limit is None else offset + limit + 1)
-            ):
+            for job in candidates:
                 jobs.append(job)  # noqa: PERF402  # A timeout must keep the jobs found so far.
         except TimeoutError:
             timed_out = True

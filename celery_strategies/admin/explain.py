@@ -24,6 +24,7 @@ from celery_strategies.admin.formatting import (
     format_time,
 )
 from celery_strategies.admin.jobs.custom_states import read_reports
+from celery_strategies.admin.jobs.search import SHORT_ID_PATTERN
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job
 from celery_strategies.admin.snapshot import FINISHED_STATES, JobState, Queue, Snapshot
@@ -79,7 +80,15 @@ class Explanation:
 
 
 class JobNotFoundError(StrategiesError):
-    """Neither the broker nor the result backend knows the id."""
+    """Neither the broker nor the result backend knows the id.
+
+    Attributes:
+        workflow_id: Set if the id is that of a workflow, or of one of its steps that is not published yet.
+    """
+
+    def __init__(self, message: str, workflow_id: str | None = None) -> None:
+        super().__init__(message)
+        self.workflow_id = workflow_id
 
 
 def explain_outcome(app: Celery, task_id: str) -> Explanation:
@@ -90,6 +99,8 @@ def explain_outcome(app: Celery, task_id: str) -> Explanation:
             "it has finished and has no stored result, is a later step of a workflow, "
             "was never published, or went to another broker"
         )
+        if SHORT_ID_PATTERN.fullmatch(task_id):
+            cause += ". If this is a part of an id, use the whole id: the result backend cannot be searched"
         if not (app.backend_cls or app.conf.result_backend):
             cause += ". No result backend is configured: if your app has one, name the app with -A"
         raise JobNotFoundError(
@@ -97,7 +108,8 @@ def explain_outcome(app: Celery, task_id: str) -> Explanation:
         )
     ended_at = parse_time(report.date_done)
     when = f" at {format_time(ended_at)}" if ended_at else ""
-    return Explanation(f"has ended with {report.outcome}{when}", [], outcome=report.outcome)
+    error = f": {report.error}" if report.error else ""
+    return Explanation(f"has ended with {report.outcome}{when}{error}", [], outcome=report.outcome)
 
 
 def explain_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanation:

@@ -360,7 +360,7 @@ class JobPage:
         left_out: The number of jobs that may match but could not be read in full, by the reason, such as
             `arguments cut short` or `age unknown`. It covers the jobs that were read until the page was full.
         now: When the search began, by the Redis clock.
-        later_steps: With a `root_id`, the steps that the first unfinished jobs of the page will publish.
+        later_steps: With a `root_id`, the steps that the first jobs of the page have yet to publish.
     """
 
     jobs: list[Job]

@@ -55,7 +55,9 @@ def exporter(context: CLIContext, port: int, host: str, max_tenants: int) -> Non
 @click.option("--port", metavar="N", default=8555, show_default=True, help="Port to listen on.")
 @host_option
 @click.option("--read-only", is_flag=True, help="Disable all actions that change queues.")
-@click.option("--arguments", "show_arguments", is_flag=True, help="Show task arguments.")
+@click.option(
+    "--arguments", "show_arguments", is_flag=True, help="Show task arguments and return values."
+)
 @click.option(
     "--user-header",
     metavar="NAME",

@@ -9,7 +9,7 @@ from celery import Celery, signals, states
 from celery.app.task import Context
 from celery.backends.redis import RedisBackend
 from celery.events.dispatcher import EventDispatcher
-from celery.exceptions import TaskRevokedError
+from celery.exceptions import ChordError, TaskRevokedError
 
 from celery_strategies.broker.models import CancelledJob, CancelReason, Disposal, Failure
 from celery_strategies.execution.failures import read_request, report_failure
@@ -80,6 +80,19 @@ def store_cancellation(app: Celery, job: CancelledJob, request: Any) -> None:
     if not job.has_failed:  # Otherwise a chord would count the job twice.
         end_later_steps(backend, request)
         backend.mark_as_revoked(request.id, str(error), request=request, store_result=False)
+        if request.task == "celery.chord_unlock":
+            _fail_polled_chord(app, request)
+
+
+def _fail_polled_chord(app: Celery, request: Any) -> None:
+    """Fail the chord for which a job has polled, and call its errbacks. Nothing else would ever end it."""
+    body = request.args[1] if len(request.args) > 1 else request.kwargs.get("callback")
+    if not isinstance(body, dict):
+        return
+    try:
+        raise ChordError("The chord was cancelled")
+    except ChordError as error:  # Celery reads the current exception.
+        app.backend.chord_error_from_stack(app.signature(body), error)
 
 
 def announce_cancellation(app: Celery, request: Any, dispatcher: EventDispatcher | None) -> None:

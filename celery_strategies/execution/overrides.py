@@ -125,8 +125,9 @@ def _get_step_properties(options: Mapping[str, Any]) -> dict[str, object]:
         return {}
     properties = inherit_workflow(delivery.envelope)
     if options.get("task_id") in delivery.step_ids or options.get("replaced_task_nesting"):
-        properties |= _get_first_sent_at(delivery)
-    return properties
+        return properties | _get_first_sent_at(delivery)
+    # A caller that names another root begins another workflow.
+    return properties if options.get("root_id") in (None, delivery.request.root_id) else {}
 
 
 def _wrap_send_task(app: Celery) -> Callable[..., object]:

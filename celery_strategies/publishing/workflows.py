@@ -43,9 +43,8 @@ def begin_workflow(name: str, message: Any, options: dict[str, Any]) -> None:
         return
     args, _, embed = message.body
     own_group = message.headers.get("group")
-    if (
-        name == "celery.chord_unlock"
-    ):  # It polls for a chord, if the result backend does not count the members.
+    # This task polls for a chord, if the result backend does not count the members.
+    if name == "celery.chord_unlock" and len(args) > 1:
         group_id = _find_group(args[1]) or args[0]
     else:
         group_id = _find_outer_group({**embed, "group_id": own_group})
@@ -55,7 +54,8 @@ def begin_workflow(name: str, message: Any, options: dict[str, Any]) -> None:
 
 def _find_outer_group(options: Mapping[str, Any]) -> object:
     """Return the outermost group around a job. The member of a group is a chain's last step, or a chord's body."""
-    last_step = options["chain"][0] if options.get("chain") else None
+    chain = options.get("chain")
+    last_step = chain[0] if isinstance(chain, list | tuple) and chain else None
     return _find_group(last_step) or _find_group(options.get("chord")) or options.get("group_id")
 
 
@@ -64,11 +64,14 @@ def _find_group(signature: object) -> object:
     if not isinstance(signature, dict):
         return None
     kind = signature.get("subtask_type")
+    parts = get_section(signature, "kwargs")
     last_part = None
     if kind == "chord":
-        last_part = signature["kwargs"].get("body")
-    elif kind in ("chain", "group") and isinstance(
-        tasks := signature["kwargs"].get("tasks"), list | tuple
-    ):
+        last_part = parts.get("body")
+    elif kind in ("chain", "group") and isinstance(tasks := parts.get("tasks"), list | tuple):
         last_part = next(reversed(list(tasks)), None)
-    return _find_outer_group(signature.get("options") or {}) or _find_group(last_part)
+    options = get_section(signature, "options")
+    if kind == "group":
+        # As a chord's body, a group has the id of the header in this option. Its members have the right one.
+        options = {**options, "group_id": _find_group(last_part) or options.get("group_id")}
+    return _find_outer_group(options) or _find_group(last_part)

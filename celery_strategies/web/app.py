@@ -37,7 +37,7 @@ def create_app(
         app: The Celery app whose broker the dashboard shows.
         authenticator: Called with every request. Returns the user name, or None to reject the request.
         read_only: Reject all actions that change queues.
-        show_arguments: Show task arguments, which may contain sensitive data.
+        show_arguments: Show task arguments and return values, which may contain sensitive data.
 
     Returns:
         A WSGI application that can be mounted under any path.

@@ -112,8 +112,13 @@ def test_nothing_is_kept_by_default_and_the_list_says_so(
     assert "strategies_keep_succeeded = 1000" in command(f"jobs list --state {state}")
 
 
+@pytest.mark.parametrize("has_older_worker", [False, True])
 @pytest.mark.parametrize("task", ["work", "unknown"])
-def test_private_arguments_are_not_kept_after_a_cancel(app, redis, client, task):
+def test_private_arguments_are_not_kept_after_a_cancel(
+    app, redis, client, make_worker, task, has_older_worker
+):
+    if has_older_worker:
+        make_worker().create_sidecar().run_duties()
     app.tasks["work"].keep_failed = False
     app.send_task(task, ["secret"], task_id="a")
     client.cancel(JobSelector(ids=["a"]))

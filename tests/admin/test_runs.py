@@ -7,8 +7,9 @@ import json
 import pytest
 from celery.exceptions import Reject
 
-from celery_strategies import Backoff, Client, JobSelector, checkpointed
+from celery_strategies import Backoff, Client, JobSelector, checkpointed, setup
 from celery_strategies.broker.constants import EARLIER_RUNS_PROPERTY, MAX_RUNS
+from celery_strategies.broker.models.runs import EarlierRuns
 from celery_strategies.errors import StrategiesError
 from celery_strategies.resumable import job as resumable_job
 from tests.support.waiting import wait_until
@@ -178,3 +179,18 @@ class TestReturnValue:
         make_worker(strategies_keep_succeeded=10).drain()
         with pytest.raises(StrategiesError, match="another job"):
             Client(app).get_return_value("a")
+
+    def test_that_of_an_id_that_tenants_share_is_not_shown(self, app, make_worker):
+        setup(app, tenant=lambda job: job.args[0])
+        for tenant in ("acme", "bolt"):
+            app.tasks["add"].apply_async([tenant, ""], task_id="a")
+        make_worker(strategies_keep_succeeded=10).drain()
+        with pytest.raises(StrategiesError, match="another tenant"):
+            Client(app).get_return_value("a")
+
+
+def test_errors_that_differ_only_in_an_objects_address_are_stored_once():
+    runs = EarlierRuns.read({})
+    for number in range(5):
+        runs = runs.add(number, 1, "worker", "retried", f"<Connection at 0x7f3{number}>: refused")
+    assert str(runs.as_properties()).count("refused") == 1

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import uuid
+
 import pytest
 from celery import chain, chord, group
 
 from celery_strategies import Client, JobSelector, setup
+from celery_strategies.admin import JobNotFoundError
 
 #: Each has the jobs a to e.
 SHAPES = {
@@ -20,6 +23,7 @@ SHAPES = {
     "two chords": lambda a, b, c, d, e: chain(group(a, b), group(c, d), e),
     "chord and a group": lambda a, b, c, d, e: chord([a | b, c], group(d, e)),
     "chord in a group": lambda a, b, c, d, e: group(chord([a, b], c), d, e),
+    "chord and a group in a group": lambda a, b, c, d, e: group(chord([a, b], group(c, d)), e),
     "chord in a chord": lambda a, b, c, d, e: chord([chord([a, b], c), d], e),
     "group in a chain in a group": lambda a, b, c, d, e: group(chain(a, group(b, c), d), e),
 }
@@ -72,3 +76,58 @@ def test_the_commands_print_the_workflow_and_its_later_steps(app, client, comman
     )()
     assert f"workflow   {result.parent.id}" in command(f"explain {result.parent[0].id}")
     assert command(f"jobs list --root-id {result.parent.id}").endswith("Not published yet: work\n")
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_the_id_that_the_producer_gets_leads_to_the_workflow(app, client, shape):
+    result = SHAPES[shape](*(app.tasks["work"].si(name) for name in "abcde")).apply_async()
+    last = result[-1] if shape in ("chain that ends with a group", "chord and a group") else result
+    with pytest.raises(JobNotFoundError, match="workflow") as raised:
+        client.explain(last.id)
+    assert raised.value.workflow_id == find_workflow(client, "a").root_id
+
+
+def test_a_failed_job_has_the_steps_that_its_retry_would_publish(app, client, make_worker):
+    (app.tasks["add"].si(1, "a") | app.tasks["work"].si("b")).apply_async()
+    make_worker().drain()
+    assert [step.task for step in client.list_jobs(find_workflow(client, "a")).later_steps] == [
+        "work"
+    ]
+
+
+def test_a_job_can_begin_another_workflow_by_naming_its_root(app, client, make_worker):
+    root_id = uuid.uuid4()
+
+    @app.task(name="begin", shared=False)
+    def begin():
+        app.tasks["work"].apply_async(["a"], root_id=root_id)
+
+    group(begin.si()).apply_async()
+    make_worker().drain()
+    assert find_workflow(client, "a").root_id == str(root_id)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"kwargs": {"group_id": "g"}},
+        {"chord": {"subtask_type": "chain"}},
+    ],
+)
+@pytest.mark.parametrize("task", ["work", "celery.chord_unlock"])
+def test_an_unusual_canvas_is_still_published(app, client, task, options):
+    app.send_task(task, **options)
+    assert len(client.list_jobs().jobs) == 1
+
+
+def test_a_cancelled_chord_fails_also_if_the_result_backend_polls_for_it(
+    app, client, tmp_path, make_worker, clock, log
+):
+    app.conf.result_backend = f"file://{tmp_path}"
+    step = app.tasks["work"].si
+    result = chord(
+        [step("a") | step("b"), step("c") | step("d")], step("body").on_error(step("errback"))
+    )()
+    assert client.cancel(find_workflow(client, "a")).changed == 3
+    make_worker().run_for(clock, 3)
+    assert (result.state, log.wait(1)) == ("FAILURE", ["errback"])

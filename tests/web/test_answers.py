@@ -65,11 +65,31 @@ def test_a_workflow_is_seen_and_cancelled_from_one_member(app, client, send):
         r'href="\./(jobs\?root_id.*?)"', client.get(f"job?id={result.parent[1].id[:8]}").text
     )
     assert len(client.read_rows(link)) == 3
+    assert link in client.get(f"job?id={result.id}").text
+    assert "Waiting 3 " in client.read(f"{link}&state=running")
     assert f"Not published yet work {result.id}" in client.read(link)
     [cancel] = re.findall(r'hx-get="\./([^"]*)">Cancel workflow', client.get(link).text)
     assert "3 jobs cancelled" in client.post(html.unescape(cancel))
     assert ["by ann" in row for row in client.read_rows(link)] == [True] * 3
     assert "Cancelled by ann" in client.read(f"job?id={result.parent[0].id}")
+
+
+@pytest.mark.usefixtures("patient_backend")
+def test_a_failure_that_only_the_backend_has_is_named_without_its_message(app, client):
+    app.backend.mark_as_failure("a", KeyError("secret"))
+    page = client.read("job?id=a")
+    assert "KeyError" in page
+    assert "secret" not in page
+
+
+def test_the_first_characters_of_an_id_that_is_not_kept_are_not_enough(client):
+    assert "use the whole id" in client.http.get("/job?id=abcd1234").text
+
+
+def test_the_overview_says_which_jobs_no_tenants_figures_include(client, send, send_for_tenants):
+    send_for_tenants({"acme": 1})
+    send("a a", tenant="acme")
+    assert "2 jobs not yet classified by tenant" in client.read("")
 
 
 def test_the_workflow_of_an_id_that_tenants_share_is_that_of_one_tenant(client, send):

@@ -1,8 +1,8 @@
 """Read what tasks have reported with Celery's ``update_state``.
 
-The result backend is read when jobs are shown, so a task pays nothing for it. Only a state's name and a fraction are
-taken from there, because the rest of the metadata may be private. No fault of the backend is an error here: an operator
-needs the list of jobs most when something is broken.
+The result backend is read when jobs are shown, so a task pays nothing for it. A report has only a state's name, a
+fraction and an error's class, because the rest of the metadata may be private. No fault of the backend is an error
+here: an operator needs the list of jobs most when something is broken.
 """
 
 from __future__ import annotations
@@ -49,6 +49,8 @@ class Report(NamedTuple):
     #: ``SUCCESS``, ``FAILURE`` or ``REVOKED`` if the job has ended, and the time of that as the backend has it.
     outcome: str | None = None
     date_done: object = None
+    #: The name of the exception's class, for a ``FAILURE``.
+    error: str | None = None
 
 
 def add_custom_states(app: Celery, jobs: Sequence[Job], timeout: float = math.inf) -> list[Job]:
@@ -156,7 +158,12 @@ def parse_report(meta: Mapping[str, Any]) -> Report:
     """Return what is shown of a backend's record of a job."""
     name, details = meta.get("status"), meta.get("result")
     if name in states.READY_STATES:
-        return Report(outcome=name, date_done=meta.get("date_done"))
+        has_error = name == states.FAILURE and isinstance(details, BaseException)
+        return Report(
+            outcome=name,
+            date_done=meta.get("date_done"),
+            error=type(details).__name__ if has_error else None,
+        )
     if name in ENDED_STATES:
         return Report()
     is_custom = bool(name) and name not in states.ALL_STATES

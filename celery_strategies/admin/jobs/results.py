@@ -1,4 +1,4 @@
-"""Read a job's return value from the result backend. It is hidden wherever the job's arguments are."""
+"""Read a job's return value from the result backend. It is hidden for a task with ``keep_failed=False``."""
 
 from __future__ import annotations
 
@@ -63,4 +63,5 @@ def _may_be_private(app: Celery, task: str | None) -> bool:
     """Return whether a task may have ``keep_failed=False``. A result names its task only with ``result_extended``."""
     import_task_names(app)
     private = get_private_tasks(app)
-    return task in private if task else bool(private)
+    # Celery's own tasks, such as starmap, return the values of other tasks.
+    return task in private if task and not task.startswith("celery.") else bool(private)

@@ -57,7 +57,7 @@ SUBQUEUES_PER_READ = 100
 MAX_KEYS_FOR_IDS = 2000
 UUID_PATTERN = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 #: The first characters of such an id.
-SHORT_ID_PATTERN = re.compile(r"[0-9a-f]{4}[0-9a-f-]{0,31}")
+SHORT_ID_PATTERN = re.compile(r"[0-9a-f]{4,8}|[0-9a-f]{8}-[0-9a-f-]{0,26}")
 
 
 class Search:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import islice
 
 from celery import Celery
 from celery.backends.redis import RedisBackend
 
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job, LaterStep
+from celery_strategies.admin.snapshot import HISTORY_STATES
 from celery_strategies.broker.models.messages import get_section
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.operations.chords import uncount_member
@@ -19,14 +21,41 @@ from celery_strategies.partitions import PartitionStore
 PICKLE = "application/x-python-serialize"
 #: A list reads at most about this many bytes of bodies for the later steps, and names this many of those.
 MAX_BODY_BYTES, MAX_LATER_STEPS = 300_000, 50
+#: Nothing indexes the later steps, so the search for one reads up to this many jobs, and this many bytes of bodies.
+MAX_SEARCHED_JOBS = 1000
+MAX_SEARCHED_BYTES = 2_000_000
+#: The most seconds for that search.
+WORKFLOW_TIMEOUT = 3
 
 
 def find_later_steps(app: Celery, store: PartitionStore, jobs: Iterable[Job]) -> list[LaterStep]:
     """Return the steps that some jobs will publish, each job's in their order."""
-    steps: dict[LaterStep, None] = {}
-    remaining = MAX_BODY_BYTES
+    steps = dict.fromkeys(step for _, step in _iter_later_steps(app, store, jobs, MAX_BODY_BYTES))
+    return list(steps)[:MAX_LATER_STEPS]
+
+
+def find_workflow_id(
+    app: Celery, store: PartitionStore, jobs: Iterable[Job], result_id: str
+) -> str | None:
+    """Return the workflow of the first jobs that has a group or a later step with an id.
+
+    Such an id is what a producer gets when it publishes a group, a chain or a chord.
+    """
+    first_jobs = list(islice(jobs, MAX_SEARCHED_JOBS))
+    for job in first_jobs:
+        if result_id in (job.workflow_id, job.group_id):
+            return job.workflow_id
+    steps = _iter_later_steps(app, store, first_jobs, MAX_SEARCHED_BYTES)
+    return next((job.workflow_id for job, step in steps if step.id == result_id), None)
+
+
+def _iter_later_steps(
+    app: Celery, store: PartitionStore, jobs: Iterable[Job], max_bytes: int
+) -> Iterator[tuple[Job, LaterStep]]:
+    """Yield each job with each step that follows it. Those of a failed job follow if it is retried."""
+    remaining = max_bytes
     for job in jobs:
-        if job.finished_at or job.is_revoked or job.stored.size > remaining:
+        if job.state in HISTORY_STATES or job.is_revoked or job.stored.size > remaining:
             continue
         remaining -= job.stored.size
         raw = MessageReader(store.partitions.get(job.partition)).read_with_body(job.stored)
@@ -35,8 +64,7 @@ def find_later_steps(app: Celery, store: PartitionStore, jobs: Iterable[Job]) ->
             and parse_envelope(raw).get("content-type") != PICKLE
             and (verified := read_request(app, raw))
         ):
-            steps |= dict.fromkeys(_iter_following(vars(verified[1])))
-    return list(steps)[:MAX_LATER_STEPS]
+            yield from ((job, step) for step in _iter_following(vars(verified[1])))
 
 
 def _iter_following(fields: dict[str, object]) -> Iterator[LaterStep]:

@@ -30,7 +30,7 @@ class CancelEffect(Enum):
 
 
 class HistorySettings(NamedTuple):
-    """How a command keeps the cancelled jobs of a queue that has no worker. See ``lua/finished/_history.lua``."""
+    """How a command would keep cancelled jobs. ``lua/finished/_history.lua`` combines this with a worker's settings."""
 
     max_jobs: int
     private_tasks: list[str]
@@ -38,7 +38,7 @@ class HistorySettings(NamedTuple):
 
     def encode(self) -> str:
         """Return the settings as scripts take them."""
-        return json.dumps(self._asdict()) if self.max_jobs else ""
+        return json.dumps(self._asdict())
 
 
 class CancelledJob(NamedTuple):

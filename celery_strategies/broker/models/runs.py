@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import Any, NamedTuple
@@ -130,8 +131,10 @@ class EarlierRuns(NamedTuple):
         previous_error = None
         for run in self.runs:
             # Thousands of jobs may retry for the same outage, so True stands for the same error as before.
-            rows.append([*run[:-1], run.error and (run.error == previous_error or run.error)])
-            previous_error = run.error
+            # The address in the repr of an object, such as a connection, would make each one differ.
+            error = run.error and re.sub(r" at 0x[0-9a-f]+", "", run.error)
+            rows.append([*run[:-1], error and (error == previous_error or error)])
+            previous_error = error
         text = json.dumps([self.first_sent_at, self.attempts, rows], separators=(",", ":"))
         return {EARLIER_RUNS_PROPERTY: text}
 

@@ -328,12 +328,10 @@ class ReservationOperations(BaseStore):
 
         A cancelled job joins the history if the workers of its queue keep one, or else as *history* says.
         """
-        if isinstance(job, CancelledJob):
-            self.run_script(
-                "confirm_report", job.reference, job.cancelled_at, history and history.encode()
-            )
-        else:
-            self.run_script("confirm_report", job.reference, job.tag.encode(), disposal.value)
+        claim = job.cancelled_at if isinstance(job, CancelledJob) else job.tag.encode()
+        self.run_script(
+            "confirm_report", job.reference, claim, disposal.value, history and history.encode()
+        )
 
     def check_cancelled(self, tag: DeliveryTag, *, will_publish: bool = False) -> bool:
         """Return whether a running job is cancelled. If not, it *will_publish* its retry or its next steps, or not."""

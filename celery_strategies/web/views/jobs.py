@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from itertools import islice
 
 from flask import Blueprint, Response, abort, current_app, request
@@ -9,6 +10,7 @@ from flask import Blueprint, Response, abort, current_app, request
 from celery_strategies.admin import (
     AuditEntry,
     Explanation,
+    JobNotFoundError,
     JobPage,
     JobSelector,
     JobState,
@@ -38,7 +40,8 @@ def list_jobs() -> Response:
     """List the jobs that match the filters in the URL."""
     snapshot, filters = get_snapshot(), get_filters()
     selector = build_selector(filters)
-    counts, states = _count_by_state(snapshot, filters), selector.get_states()
+    counts = _count_workflow(filters) if selector.root_id else _count_by_state(snapshot, filters)
+    states = selector.get_states()
     slowest = request.args.get("sort") == "slowest"
     return render(
         "jobs.html",
@@ -58,7 +61,12 @@ def list_jobs() -> Response:
 @blueprint.get("/job")
 def show_job() -> Response:
     """Show a job, its runs, and why it waits."""
-    explanation = _explain()
+    try:
+        explanation = _explain()
+    except JobNotFoundError as error:
+        if not error.workflow_id:
+            raise
+        return render("workflow_part.html", workflow_id=error.workflow_id)
     if (job := explanation.job) is None:
         return render("ended.html", job_id=request.args["id"].strip(), explanation=explanation)
     return render(
@@ -143,6 +151,14 @@ def _read_page(selector: JobSelector, *, slowest: bool = False) -> JobPage:
             slowest=slowest,
             timeout=timeout,
         )
+
+
+def _count_workflow(filters: Filters) -> dict[str, int] | None:
+    """Return how many jobs of a workflow are in each state, or None if counting them takes too long."""
+    selector = build_selector({name: values for name, values in filters.items() if name != "state"})
+    with get_dashboard().open_client() as client:
+        page = client.list_jobs(selector, limit=None, timeout=LIST_TIMEOUT)
+    return None if page.timed_out else Counter(job.state.value for job in page.jobs)
 
 
 def _count_by_state(snapshot: Snapshot, filters: Filters) -> dict[str, int] | None:

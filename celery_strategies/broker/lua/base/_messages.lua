@@ -72,7 +72,7 @@ function messages.get_fingerprint(message)
 end
 
 -- Return a task id as Python's str() would, or nil if it is unusable. A caller may have passed a number or a UUID.
-local function format_id(id)
+function messages.format_id(id)
   if type(id) == 'string' then
     return id ~= '' and not id:find('\0', 1, true) and id or nil
   elseif type(id) == 'number' then
@@ -80,15 +80,15 @@ local function format_id(id)
   end
   local hex = as_table(as_table(id).__value__).hex
   if type(hex) == 'string' then
-    return format_id(table.concat({ hex:match('^(........)(....)(....)(....)(.*)$') }, '-'))
+    return messages.format_id(table.concat({ hex:match('^(........)(....)(....)(....)(.*)$') }, '-'))
   end
 end
 
 -- Return a message's task id. Task protocol 1 has it only in the properties. A message without one gets an id that is
 -- derived from its bytes. StoredJob.get_id() is the Python side.
 function messages.read_id(message, envelope)
-  return format_id(envelope.headers.id)
-    or format_id(envelope.properties.correlation_id)
+  return messages.format_id(envelope.headers.id)
+    or messages.format_id(envelope.properties.correlation_id)
     or constants.DERIVED_ID_PREFIX .. messages.get_fingerprint(message):sub(1, 12)
 end
 

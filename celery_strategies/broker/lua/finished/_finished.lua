@@ -100,6 +100,8 @@ function finished.strip(job, envelope, names)
       headers[name] = #value > MAX_HEADER_BYTES and require('text').cut(value, MAX_HEADER_BYTES - 3) .. '...' or value
     elseif type(value) == 'number' and math.abs(value) < math.huge then
       headers[name] = value
+    elseif type(value) == 'table' then
+      headers[name] = require('messages').format_id(value) -- Kombu encodes a UUID as an object.
     end
   end
   local properties = {}

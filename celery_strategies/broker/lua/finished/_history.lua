@@ -1,7 +1,7 @@
 -- A queue's history: its newest succeeded, cancelled and expired jobs, without their bodies. One sorted set has them
 -- all, so they share one limit and one budget. Cancelled and expired jobs are also in a set of their own.
 --
--- The settings are JSON, as in the field `history` of a worker's hash. They are empty if nothing is kept.
+-- The settings are JSON, as in the field `history` of a worker's hash. That field is empty if nothing is kept.
 --   max_jobs        for each queue
 --   private_tasks   those whose arguments are left out
 --   worker          the name of the worker, if these are a worker's settings
@@ -84,16 +84,23 @@ function history.add_reserved(job, state, encoded_settings, stats_entry, started
   add(job, state, settings, clock.precise_ms)
 end
 
--- Keep or delete a cancelled job that Celery has been told of. The settings of one of the queue's workers apply, or
--- else the given ones.
+-- Keep or delete a cancelled job that Celery has been told of. If a worker of the queue keeps a history, its size
+-- applies, and otherwise the caller's. A task is private if it is so for either, because their releases may differ.
 function history.add_reported(job, encoded_settings)
+  local settings = encoded_settings ~= '' and cjson.decode(encoded_settings) or { max_jobs = 0, private_tasks = {} }
   local consumer = call('ZRANGE', keys.consumers(job.queue), '-1', '-1')[1]
-  local of_worker = consumer and call('HGET', keys.worker(consumer), 'history') or ''
-  encoded_settings = of_worker ~= '' and of_worker or encoded_settings
-  if encoded_settings == '' or ids.parse_broadcast_queue(job.queue) then
+  local encoded_by_worker = consumer and call('HGET', keys.worker(consumer), 'history') or ''
+  if encoded_by_worker ~= '' then
+    local of_worker = cjson.decode(encoded_by_worker)
+    settings.max_jobs = of_worker.max_jobs
+    for _, task in ipairs(of_worker.private_tasks) do
+      table.insert(settings.private_tasks, task)
+    end
+  end
+  if settings.max_jobs == 0 or ids.parse_broadcast_queue(job.queue) then
     return jobs.delete(job.ref)
   end
-  add(job, models.RecordState.CANCELLED, cjson.decode(encoded_settings), job.cancelled_at / 1000)
+  add(job, models.RecordState.CANCELLED, settings, job.cancelled_at / 1000)
   if not consumer then
     queues.enable_subqueues(job.queue) -- Commands list the queues that have options.
   end
