@@ -12,7 +12,6 @@ from contextlib import closing, suppress
 from contextvars import copy_context
 from functools import partial
 
-import celery
 from kombu import Connection
 from kombu.utils.compat import detect_environment
 
@@ -66,6 +65,7 @@ class WorkerContext(SlotContext):
         task_names: The tasks that the worker knows.
         private_tasks: Those whose arguments must not be kept.
         time_limits: The default soft and hard time limit, in seconds.
+        celery_release: None for a Kombu program.
     """
 
     def __init__(
@@ -80,6 +80,7 @@ class WorkerContext(SlotContext):
         task_names: tuple[str, ...] = (),
         private_tasks: Iterable[str] = (),
         time_limits: tuple[float | None, float | None] = (None, None),
+        celery_release: str | None = None,
     ) -> None:
         """Create a worker id and the shared files, start the sidecar, and try to send a first heartbeat.
 
@@ -101,7 +102,7 @@ class WorkerContext(SlotContext):
             keep_succeeded=settings.keep_succeeded,
             private_tasks=tuple(sorted(private_tasks)) if settings.keep_succeeded else (),
             release=__version__,
-            celery_release=celery.__version__,
+            celery_release=celery_release,
             soft_time_limit=time_limits[0],
             time_limit=time_limits[1],
         )

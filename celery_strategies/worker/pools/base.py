@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from functools import cached_property
 from typing import Generic, Protocol, TypeVar
 
+import celery
 from celery import Celery, signals
 from celery.concurrency.base import BasePool
 from celery.events.dispatcher import EventDispatcher
@@ -89,6 +90,7 @@ class SlotPool(BasePool, Generic[Handle]):
             pool=self.settings.pool,
             task_names=tuple(self.app.tasks),
             private_tasks=get_private_tasks(self.app),
+            celery_release=celery.__version__,
             time_limits=self.time_limits,
         )
         self.table = self.context.table
