@@ -7,6 +7,9 @@ from collections import defaultdict
 from random import Random
 from typing import NamedTuple
 
+from celery import Celery
+
+from celery_strategies.admin.connection import describe_errors
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
@@ -24,7 +27,15 @@ class WaitingTasks(NamedTuple):
     is_estimate: bool
 
 
-def count_waiting_tasks(store: PartitionStore, snapshot: Snapshot, queue: str) -> WaitingTasks:
+def count_waiting_tasks(
+    app: Celery, store: PartitionStore, snapshot: Snapshot, queue: str
+) -> WaitingTasks:
+    """Count a queue's backlog by task. Raises StrategiesError for the errors of Redis."""
+    with describe_errors(app, store):
+        return _count_sample(store, snapshot, queue)
+
+
+def _count_sample(store: PartitionStore, snapshot: Snapshot, queue: str) -> WaitingTasks:
     """Read up to ``SAMPLE_SIZE`` jobs from the lists that a recent snapshot has for a queue."""
     parts = {
         name: part.queues[queue] for name, part in snapshot.parts.items() if queue in part.queues

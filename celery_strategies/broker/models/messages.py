@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from contextlib import suppress
+from datetime import datetime, timezone
 from typing import Any, TypeAlias
 
-from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils import json as kombu_json
 
 from celery_strategies.broker.constants import (
@@ -85,9 +85,11 @@ def parse_timestamp(value: Any) -> float | None:
 
 
 def parse_time(value: Any) -> float | None:
-    """Convert an ISO 8601 header to a Unix time. Return None if it is absent or invalid."""
+    """Convert an ISO 8601 header, by default in UTC, to a Unix time. Return None if it is absent or invalid."""
     if value:
         with suppress(AttributeError, TypeError, ValueError, OverflowError):
-            moment: Any = maybe_iso8601(value)
-            return parse_timestamp(maybe_make_aware(moment).timestamp())
+            if not isinstance(value, datetime):
+                # Python 3.10 does not know the suffix.
+                value = datetime.fromisoformat(value.replace("Z", "+00:00"))
+            return parse_timestamp(value.replace(tzinfo=value.tzinfo or timezone.utc).timestamp())
     return None

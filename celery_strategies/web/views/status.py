@@ -8,7 +8,6 @@ from dataclasses import replace
 from flask import Blueprint, Response, abort, request
 
 from celery_strategies.admin import FailureGroup, JobSelector
-from celery_strategies.admin.connection import describe_errors
 from celery_strategies.admin.jobs.waiting_tasks import WaitingTasks, count_waiting_tasks
 from celery_strategies.admin.snapshot import JobCounts, Task
 from celery_strategies.admin.tenants import build_rows, build_summary
@@ -153,8 +152,11 @@ def _group_failures(dashboard: Dashboard, queue: str | None) -> Sequence[Failure
 def _count_waiting_tasks(dashboard: Dashboard, queue: str) -> WaitingTasks | None:
     """Count the backlog of a queue by task."""
     snapshot = dashboard.cache(Dashboard.read_snapshot).get()
-    with describe_errors(dashboard.app, dashboard.reader.store):
-        return count_waiting_tasks(dashboard.reader.store, snapshot, queue) if snapshot else None
+    return (
+        count_waiting_tasks(dashboard.app, dashboard.reader.store, snapshot, queue)
+        if snapshot
+        else None
+    )
 
 
 def _build_task_table(tasks: Iterable[Task], prefix: str = "") -> Table[Task]:
