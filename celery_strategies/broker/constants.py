@@ -72,6 +72,11 @@ LAYOUT_ERROR = (
     "Redis has version %s of the data layout, but this release of celery-strategies knows only the versions up to %s: "
     "upgrade the package"
 )
+#: Takes the name of a worker.
+OLDER_WORKER_ERROR = (
+    "the worker %s runs a release of celery-strategies with an older data layout: "
+    "stop all such workers before you start this release"
+)
 
 # Fair share
 

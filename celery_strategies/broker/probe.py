@@ -36,7 +36,7 @@ def probe_server(store: Store) -> None:
     """Check that the server runs our scripts, and all commands in them. Accept one that refuses writes for a while.
 
     Raises:
-        ImproperlyConfigured: From ``validate_server``, or an UnsupportedServer.
+        ImproperlyConfigured: From ``validate_server``, an UnsupportedServer, or a worker has an older data layout.
         ConnectionLost: Redis is unreachable.
     """
     validate_server(store)
@@ -45,6 +45,8 @@ def probe_server(store: Store) -> None:
         store.connection.execute("EVAL", "return", 1, store.keys.nothing)
         refused = store.run_script("probe")
     except ResponseError as error:
+        if str(error).startswith("LAYOUT "):
+            raise ImproperlyConfigured(str(error).removeprefix("LAYOUT ")) from None
         if describe_refusal(error):
             return
         raise UnsupportedServer("our Lua scripts", str(error)) from None

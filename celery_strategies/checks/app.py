@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+import billiard
+import celery
+import kombu
 from celery import Celery, signals
 from celery.app.defaults import DEFAULTS
 from celery.utils.imports import symbol_by_name
+from packaging.specifiers import SpecifierSet
 
 from celery_strategies import features
 from celery_strategies.checks.registry import Finding, register
@@ -15,6 +19,8 @@ from celery_strategies.execution.tasks import has_custom_strategy
 from celery_strategies.publishing.signatures import check_task
 from celery_strategies.settings import Settings
 
+#: As in ``setup.cfg``. pip only warns if you upgrade one of these packages beyond its range.
+SUPPORTED_VERSIONS = {celery: ">=5.3.6,<5.8", kombu: ">=5.3.4,<5.8", billiard: ">=4.2,<4.4"}
 #: Why each setting has no effect.
 INEFFECTIVE_SETTINGS = {
     "worker_prefetch_multiplier": "slots do not prefetch",
@@ -35,6 +41,19 @@ INEFFECTIVE_TRANSPORT_OPTIONS = {
 }
 #: Celery's main process sends these signals. Here, the process that has fetched the job sends them.
 SLOT_SIGNALS = ("task_received", "task_revoked", "task_rejected", "task_unknown")
+
+
+@register("app")
+def check_dependencies(*_: object) -> Iterator[Finding]:
+    """Check the versions of the packages whose private names the workers use."""
+    for module, supported in SUPPORTED_VERSIONS.items():
+        name = module.__name__
+        if not SpecifierSet(supported).contains(module.__version__, prereleases=True):
+            yield Finding.warning(
+                "versions",
+                f"{name} {module.__version__} is installed, but this release of celery-strategies supports {supported}",
+                f"upgrade celery-strategies, or run `pip install '{name}{supported}'`",
+            )
 
 
 @register("app")

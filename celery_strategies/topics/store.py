@@ -46,7 +46,7 @@ class SubscriptionStore:
         """Return all subscriptions by task name."""
         subscriptions = {}
         for task_name, value in self._execute("HGETALL").items():
-            queue, patterns = json.loads(value)
+            queue, patterns, *_ = json.loads(value)
             subscriptions[task_name.decode()] = Subscription(queue, tuple(patterns))
         return subscriptions
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import inspect
 import json
+import logging
 import math
 import time
 import uuid
@@ -33,6 +34,8 @@ from celery_strategies.unique.declarations import UNIQUE_ATTRIBUTE, UniqueDeclar
 from celery_strategies.unique.models import AWAITED_HEADER, UniqueClaim, UniqueMode
 from celery_strategies.upstream import app as upstream
 from celery_strategies.upstream.app import stores_results
+
+logger = logging.getLogger(__name__)
 
 _tenant_headers: WeakKeyDictionary[Celery, tuple[str, str] | None] = WeakKeyDictionary()
 
@@ -82,7 +85,11 @@ class UniqueCall(NamedTuple):
 
         Celery stores a result just before the ack frees the key. A caller who has seen the result expects a new job.
         """
-        job_id, running_token = (each.decode() for each in reply)
+        job_id, running_token, *warnings = (item.decode() for item in reply)
+        for warning in warnings:
+            logger.warning(
+                "Cannot deduplicate a call of %s. %s", self.task, warning.removeprefix("LAYOUT ")
+            )
         task = self.task_type if running_token else None
         if task and has_readable_results(task) and has_result(task, job_id):
             return self._replace(finished_token=running_token).push(channel)[0].decode()

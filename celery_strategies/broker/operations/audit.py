@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from celery_strategies.broker.models.queues import parse_known_fields
 from celery_strategies.broker.store import Store
 
 #: Applications may revoke thousands of jobs. A stream of their own keeps those entries from pushing out the others.
@@ -89,8 +90,10 @@ def _iter_stream(store: Store, stream: str) -> Iterator[AuditEntry]:
     """Yield a stream's entries, newest first, without those that a later one names in ``replaces``."""
     key, start, replaced = store.keys.audit_log(stream), b"+", set()
     while entries := store.connection.execute("XREVRANGE", key, start, "-", "COUNT", PAGE_SIZE):
-        for entry_id, (_, encoded) in entries:
-            entry = AuditEntry(int(entry_id.partition(b"-")[0]) / 1000, **json.loads(encoded))
+        for entry_id, (_, encoded, *_) in entries:
+            entry = AuditEntry(
+                int(entry_id.partition(b"-")[0]) / 1000, **parse_known_fields(AuditEntry, encoded)
+            )
             replaced.add(entry.details.pop("replaces", None))
             if entry_id.decode() not in replaced:
                 yield entry

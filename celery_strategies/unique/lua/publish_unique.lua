@@ -1,7 +1,7 @@
 -- Publish a unique or debounced job, unless another job holds its key. See _unique.lua.
 -- ARGV: prefix, call (JSON; see UniqueCall in publisher.py), message
 -- Returns: {the id of the job that stands for this call, that job's token if it runs and awaits its result, else ''}
--- Errors: LAYOUT if the data layout has an unknown version
+--   If the data layout has an unknown version, the job is published as an ordinary one, and a third item says why.
 -- Safe to repeat: a call whose message still holds the key adds nothing. As with any publish, a call that is repeated
 --   after its job has freed the key publishes the job again.
 local generations = require_lazily('generations')
@@ -12,13 +12,16 @@ local revokes = require('revokes')
 local stats = require('stats')
 local unique = require('unique')
 
-local refusal = layout.refuse_unknown(redis.call('MGET', keys.layout)[1])
-if refusal then
-  return refusal
-end
-
 local request, message = cjson.decode(ARGV[2]), ARGV[3]
 local key, queue, hash = request.key, request.queue, keys.unique(request.key)
+
+local refusal = layout.refuse_unknown(redis.call('MGET', keys.layout)[1])
+if refusal then
+  -- Kombu's list is the same in every layout, and a duplicate is better than a call that fails.
+  redis.call('LPUSH', keys.kombu_list(queue, request.priority), message)
+  return { request.id, '', refusal.err }
+end
+
 -- By how much the clocks of Redis and of the producers may differ.
 local CLOCK_TOLERANCE_MS = 60000
 -- For how long a job in Kombu's list holds its key if nothing shows whether a stock consumer has taken the job.

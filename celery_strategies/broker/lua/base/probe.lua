@@ -2,6 +2,7 @@
 -- must not find out later.
 -- ARGV: prefix
 -- Returns: the name and the error of each command that was refused
+-- Errors: LAYOUT if a worker with an older data layout has a lease
 -- Safe to repeat: it leaves nothing behind.
 
 -- With the arguments that follow the key. The first line needs Redis 6.2.
@@ -37,4 +38,7 @@ try('LPUSH', keys.probe, 'a')
 try('LSET', keys.probe, 0, 'a') -- Unlike the others, this needs the key.
 try('DEL', keys.probe)
 try('TIME')
-return refused
+if #refused > 0 then
+  return refused
+end
+return require('layout').refuse_beside_older_worker(redis.call('MGET', keys.layout)[1]) or {}

@@ -125,7 +125,10 @@ local fetch = {
   stored_turns = stored_turns,
 }
 selection.read_queues(fetch, FIRST_QUEUE_ARGUMENT)
-local job, job_queue = reserve_next(fetch)
+local job, job_queue
+if registered ~= 'draining' then -- See heartbeat.lua.
+  job, job_queue = reserve_next(fetch)
+end
 if not job then
   if held then
     call('HDEL', worker_key, slot)

@@ -6,7 +6,7 @@
 --   (optional JSON array), and optionally the options (JSON) of each queue
 -- Returns: a JSON object with the fields of HeartbeatReply in `models`. Or, if the call has done nothing and must be
 --   repeated with the description: 'describe', or 'describe tasks' if that must include the task names.
--- Errors: LAYOUT if the data layout has an unknown version
+-- Errors: LAYOUT if the data layout has an unknown version, or a worker with an older one has a lease
 -- Safe to repeat: the call only overwrites state.
 local layout = require('layout')
 local workers = require('workers')
@@ -27,12 +27,23 @@ local registered, encoded, last_heartbeat, last_interval_ms, grace_until, lease_
   unpack(call('HMGET', worker_key, unpack(FIELDS)))
 local last_time, revision, version, epoch =
   unpack(redis.call('MGET', keys.clock, keys.revision, keys.layout, keys.epoch))
-local refusal = layout.refuse_unknown(version)
+
+-- Let the worker's slots ack their jobs, but fetch no others. The lease lasts until then, so that no job runs twice.
+local function drain()
+  call('HSET', worker_key, 'registered', 'draining')
+  if #require('reservations').list(worker_id) > 0 then
+    call('ZADD', keys.workers, now + (tonumber(call('HGET', worker_key, 'lease_ms')) or 0), worker_id)
+  end
+end
+
+local refusal = layout.refuse_unknown(version) or layout.refuse_beside_older_worker(version)
 if refusal then
-  call('HDEL', worker_key, 'registered') -- This stops the worker's fetches.
+  if registered then
+    drain()
+  end
   return refusal
 end
-local registration = registered and commands.decode(encoded, worker_key)
+local registration = registered == '1' and commands.decode(encoded, worker_key)
 local silence_ms = tonumber(last_heartbeat) and now - last_heartbeat
 local missed_heartbeat = not workers.is_recent(last_heartbeat, last_interval_ms)
 
