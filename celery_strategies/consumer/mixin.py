@@ -41,6 +41,7 @@ from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.delivery import Delivery, get_delivery
+from celery_strategies.consumer.locks import ConsumerLocks
 from celery_strategies.consumer.outcomes import Aborted, Failed, Finished, Lost, Outcome, Requeued
 from celery_strategies.consumer.queues import (
     resolve_queues,
@@ -318,6 +319,8 @@ class StrategyConsumerMixin(ConsumerMixin):
         context = WorkerContext(self.connection, settings, name=name, max_slots=1)
         context.run_in_background(context.supervise_sidecar, "Watchdog")
         self._slot = Slot(context, 0, StorePool(context.broker))
+        locks = ConsumerLocks(context)
+        locks.enter()
         try:
             super().run(_tokens, **options)
         except OperationalError:
@@ -325,6 +328,7 @@ class StrategyConsumerMixin(ConsumerMixin):
                 raise
         finally:
             del self._slot
+            locks.withdraw()
             context.close()
 
     @contextmanager

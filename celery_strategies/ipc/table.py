@@ -110,6 +110,8 @@ class WorkerState(SharedStruct):
     starting: bool
     #: Whether the asyncio pool's event loop has been blocked for so long that the worker needs a restart.
     is_stuck: bool
+    #: See ``consumer/locks.py``.
+    is_candidate: bool
     #: Whether a shutdown has begun.
     stopping: bool
     #: Whether all slots have stopped, so that the sidecar may exit.

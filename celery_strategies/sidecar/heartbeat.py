@@ -37,6 +37,7 @@ def send_heartbeat(
         slots=table.count_slots(),
         ready=table.is_ready(),
         stopping=table.worker.stopping,
+        is_candidate=table.worker.is_candidate,
     )
     # Read first, because the heartbeat lets the slots fetch new jobs.
     previous_lease, jobs = table.worker.lease_id, table.get_unsettled_labels()

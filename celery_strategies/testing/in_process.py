@@ -24,6 +24,7 @@ from celery_strategies.broker.connect import place_worker
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.consumer.locks import ConsumerLocks
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution.delivery import TaskDelivery, TimeLimits
 from celery_strategies.execution.failures import get_private_tasks
@@ -137,6 +138,8 @@ class InProcessWorker:
             context.table.phases[index] = Phase.IDLE
 
         consumed = [app.amqp.queues[name] for name in queues] or app.amqp.queues.values()
+        self.locks = ConsumerLocks(context)
+        self.locks.enter()
         declarer = QueueDeclarer(context, connection.default_channel, list(consumed))
         declarer.consume()
         self._consumer = MainConsumer(app, context, declarer)

@@ -528,7 +528,7 @@ class Model:
         return queues[first:] + queues[:first]
 
     def get_candidates(
-        self, worker_id: str, queues: list[str], *, is_standby: bool, priority_across_queues: bool
+        self, worker_id: str, queues: list[str], *, may_lock: bool, priority_across_queues: bool
     ) -> list[Job]:
         """Return the jobs of which a worker's fetch must return one."""
         by_queue = []
@@ -536,7 +536,7 @@ class Model:
             lock = self.locks[queue]
             is_locked = lock.owner not in (None, worker_id)
             is_locked &= self.now - lock.renewed_at < LOCK_TTL_MS
-            if self.options[queue].single_active and (is_standby or is_locked):
+            if self.options[queue].single_active and (is_locked or not may_lock):
                 continue
             if runnable := self.get_runnable(queue):
                 by_queue.append(runnable)

@@ -161,7 +161,7 @@ class PreemptionModel:
         lock.active_job = None if active is job else active
         job.acquired = held - {LimitId.for_queue(job.queue)}
         waiting = self._model.get_candidates(
-            worker.id, [queue], is_standby=False, priority_across_queues=False
+            worker.id, [queue], may_lock=worker.is_candidate, priority_across_queues=False
         )
         job.acquired, lock.active_job = held, active
         return waiting

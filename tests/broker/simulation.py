@@ -82,6 +82,7 @@ class Worker:
     id: str
     strategy: Strategy = "priority"
     is_standby: bool = False
+    is_candidate: bool = field(default=True, kw_only=True)
     priority_across_queues: bool = False
     #: What the worker reports. It may fetch with more slots, as while its pool shrinks.
     slots: int = 2
@@ -260,7 +261,7 @@ class Simulation:
         candidates = model.get_candidates(
             worker.id,
             queues,
-            is_standby=worker.is_standby,
+            may_lock=worker.is_candidate and not worker.is_standby,
             priority_across_queues=worker.priority_across_queues,
         )
         backoff_ms = STANDBY_BACKOFF_MS if worker.is_standby else 0
@@ -742,6 +743,7 @@ class Simulation:
             worker.id,
             queues=tuple(self.model.options),
             consumer_priority=-worker.is_standby,
+            is_candidate=worker.is_candidate,
             slots=worker.slots,
             lost_job_grace=LOST_JOB_GRACE_MS / 1000,
             keep_succeeded=self.keep_succeeded,
@@ -1002,6 +1004,8 @@ class Simulation:
                 self._asleep.pop(queue, None)
             else:
                 assert not self.model.get_runnable(queue), f"the workers of {queue} were not woken"
+            if worker and not worker.is_candidate and self.model.options[queue].single_active:
+                continue  # Its fetch says nothing about this queue.
             if worker and self.model.locks[queue].owner in (None, worker.id):
                 self._asleep[queue] = listed
 

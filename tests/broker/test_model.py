@@ -143,7 +143,10 @@ class RandomRun(LongJobSimulation):
     def __init__(self, store: SimulatedStore, random: Random) -> None:
         options = self.draw_queues(random)
         first = Worker("first", random.choice(STRATEGIES))
-        second = Worker("second", random.choice(STRATEGIES), is_standby=random.random() < 0.2)
+        second = Worker("second", random.choice(STRATEGIES))
+        role = random.random()
+        second.is_standby = role < 0.2
+        second.is_candidate = role < 0.9
         for worker in (first, second):
             worker.priority_across_queues = random.random() < 0.4
         super().__init__(store, random, options, [first, second])

@@ -66,3 +66,38 @@ def test_standby_state_is_logged_and_shown_in_stats(app, start_worker):
     primary.end()
     wait_for_line(standby, "No longer standing by on queue jobs")
     assert get_locks(app, standby)["standby"] == []
+
+
+WITHOUT_STEP = """
+from celery_strategies.worker.locks import RedisLockStep
+from tests.support.project import app
+
+RedisLockStep.enabled = False
+"""
+
+
+@pytest.mark.slow
+def test_without_the_step_a_worker_takes_no_lock_and_makes_no_other_stand_by(
+    app, start_worker, send, log, tmp_path
+):
+    app.conf.strategies_single_active_consumer = ["jobs"]
+    (tmp_path / "without_step.py").write_text(WITHOUT_STEP)
+    send("locked")
+    send("free", "other")
+    start_worker("jobs,other", "--consumer-priority", "10", project="without_step")
+    assert log.wait(1) == ["free"]
+    candidate = start_worker()
+    wait_for_line(candidate, f"Acquired {LOCK}")
+    assert log.wait(2) == ["free", "locked"]
+
+
+def test_a_worker_that_has_withdrawn_takes_no_lock_again(make_worker, send, log):
+    worker = make_worker(strategies_single_active_consumer=["jobs"])
+    send("a")
+    worker.drain()
+    worker.locks.withdraw()
+    send("b")
+    worker.drain()
+    assert log.read() == ["a"]
+    make_worker().drain()
+    assert log.read() == ["a", "b"]

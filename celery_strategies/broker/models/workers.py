@@ -28,6 +28,8 @@ class WorkerInfo:
     #: See ``get_strategy_name``.
     strategy: str = "priority"
     consumer_priority: int = 0
+    #: Whether the worker may take single active consumer locks, and its consumer priority counts.
+    is_candidate: bool = True
     #: The duration of the worker's lease, in seconds.
     stale_after: float = 10
     #: Seconds after the lease for which the worker's started jobs are not yet reported as lost.

@@ -16,8 +16,11 @@ function locks.is_held(queue)
 end
 
 -- Return the fencing token (a string) under which a worker may fetch, or nil if a job is running, another worker holds
--- the lock, or the worker is a standby. Writes nothing: the lock is acquired only together with a job.
+-- the lock, or the worker is a standby or no candidate. Writes nothing: the lock is acquired only with a job.
 function locks.check(queue, worker_id)
+  if call('HGET', keys.worker(worker_id), 'candidate') ~= '1' then
+    return nil
+  end
   local owner, token, active_tag = unpack(call('HMGET', keys.state(queue), 'lock_owner', 'fencing_token', 'active_tag'))
   local consumer_priority = call('ZSCORE', keys.consumers(queue), worker_id) or 0
   if active_tag and reservations.find(active_tag) or workers.find_preferred_consumer(queue, consumer_priority) then

@@ -166,7 +166,10 @@ function registration.register(worker_id, request)
   local history = { max_jobs = info.keep_succeeded, private_tasks = info.private_tasks, worker = info.name }
   local encoded_history = history.max_jobs > 0 and cjson.encode(history) or ''
   call('HSET', keys.worker(worker_id), 'info', request.encoded_info, 'history', encoded_history)
-  call('HSET', keys.worker(worker_id), 'layout', constants.LAYOUT_VERSION)
+  call('HSET', keys.worker(worker_id), 'layout', constants.LAYOUT_VERSION, 'candidate', info.is_candidate and 1 or 0)
+  if not info.is_candidate then
+    info.consumer_priority = 0
+  end
   if info.slots > 0 then -- The probe of `doctor` has none, and must change nothing.
     call('SET', keys.layout, constants.LAYOUT_VERSION)
     call('SET', keys.epoch, clock.now_us, 'NX')
