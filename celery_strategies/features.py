@@ -1,49 +1,147 @@
-"""Where the features join the core. The core imports no feature: it calls what :data:`SEAMS` lists.
+"""Where the features join the core. The core imports no feature: it calls the functions of this module.
 
-A feature is a folder with its own Python, Lua and keys. ``broker/lua/jobs/_hooks.lua`` is the seam of the scripts,
-and ``ClusterTransport`` in ``broker/connect.py`` that of a cluster.
+A feature is a folder with its own Python, Lua and keys. Each function here imports what it needs when it is called, so
+a producer never loads what only workers use. ``broker/lua/jobs/_hooks.lua`` does the same for the scripts, and
+``ClusterTransport`` in ``broker/connect.py`` for a cluster.
 """
 
 from __future__ import annotations
 
-from functools import cache
-from pkgutil import resolve_name
-from typing import Any
+from collections.abc import Iterator
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, Protocol
 
-#: The import paths, within this package, of what each seam has. They are called in this order.
-SEAMS = {
-    # Modules whose ``TEMPLATES``, constants and enums the scripts can use. See ``broker/scripts.py``.
-    "lua_names": ("resumable.keys", "resumable.models", "stats.keys", "unique.keys"),
-    # (app) as a worker starts. Returns the ranks of some queues, which ``strategies_ranks`` overrides.
-    "queue_ranks": ("topics:get_subscription_ranks",),
-    # (app, channel) when Redis may have lost its data. See ``worker/restore.py``.
-    "restore_state": ("topics:restore_subscriptions",),
-    # (app, settings) as a worker starts. Raises ImproperlyConfigured for an invalid option of a task.
-    "validate_tasks": ("resumable.options:validate_tasks", "unique.declarations:validate_tasks"),
-    # (app, settings, options) as a worker starts, and for ``doctor``. Yields findings.
-    "app_checks": ("resumable.options:check_options",),
-    # (task) before a process runs its first job.
-    "prepare_task": ("resumable.job:observe_before_start",),
-    # () as a stock worker starts.
-    "prepare_stock_worker": ("unique.stock:prepare_stock_worker",),
-    # (delivery) once its message is decoded.
-    "on_open": ("resumable.job:read_yield", "unique.worker:add_debounce_lock"),
-    # (delivery, call) after the gates in ``execution/admission.py``.
-    "gates": ("unique.worker:claim_start",),
-    # (delivery) as the job starts. May set ``delivery.hooks``, which are then called around the run.
-    "on_start": ("resumable.job:attach_checkpointer",),
-    # (envelope) if Celery retries the job of a dead child. Returns the message properties that the retry inherits.
-    "lost_job_properties": ("resumable.job:get_saved_properties",),
-    # (worker) returns a duty of the sidecar. That calls its ``on_heartbeat(reply)``, steps through ``run(store)`` when
-    # ``next_run`` has come, and the worker's last process calls ``finish(store)``.
-    "sidecar_duties": ("stats.reporter:UsageReporter",),
-}
+if TYPE_CHECKING:
+    from celery import Celery, Task
+
+    from celery_strategies.broker.models import HeartbeatReply
+    from celery_strategies.broker.models.messages import Envelope
+    from celery_strategies.broker.store import Store
+    from celery_strategies.checks import Finding
+    from celery_strategies.execution.admission import Gate
+    from celery_strategies.execution.delivery import TaskDelivery
+    from celery_strategies.ipc.shared import SharedState
+    from celery_strategies.settings import Settings
 
 
-@cache
-def load(seam: str) -> tuple[Any, ...]:
-    """Import what a seam has. A producer thus never loads what only workers use."""
-    return tuple(
-        resolve_name(f"celery_strategies.{path}" + ("" if ":" in path else ":"))
-        for path in SEAMS[seam]
-    )
+def get_lua_modules() -> tuple[ModuleType, ...]:
+    """Return the modules whose ``TEMPLATES``, constants and enums the scripts can use. See ``broker/scripts.py``."""
+    from celery_strategies.resumable import keys as resumable_keys
+    from celery_strategies.resumable import models as resumable_models
+    from celery_strategies.stats import keys as stats_keys
+    from celery_strategies.unique import keys as unique_keys
+
+    return resumable_keys, resumable_models, stats_keys, unique_keys
+
+
+# As a worker starts
+
+
+def preload() -> None:
+    """Import what a worker needs later. By the time that it forks a child, a deploy may have replaced the files."""
+    import celery_strategies.unique.worker  # noqa: F401
+
+    get_lua_modules()
+
+
+def get_queue_ranks(app: Celery) -> dict[str, int]:
+    """Return the ranks of some queues, which ``strategies_ranks`` overrides. The app's tasks must be imported."""
+    from celery_strategies.topics import get_subscription_ranks
+
+    return get_subscription_ranks(app)
+
+
+def validate_tasks(app: Celery, settings: Settings) -> None:
+    """Raise ImproperlyConfigured for an invalid option of a task."""
+    from celery_strategies.resumable import options
+    from celery_strategies.unique import declarations
+
+    options.validate_tasks(app, settings)
+    declarations.validate_tasks(app)
+
+
+def check_app(app: Celery, settings: Settings) -> Iterator[Finding]:
+    """Yield warnings about an app. ``doctor`` shows them too."""
+    from celery_strategies.resumable.options import check_options
+
+    return check_options(app, settings)
+
+
+def prepare_task(task: Task) -> None:
+    """Prepare a task before a process runs its first job."""
+    from celery_strategies.resumable.job import observe_before_start
+
+    observe_before_start(task)
+
+
+def prepare_stock_worker() -> None:
+    """Prepare a worker that has no ``-P strategies``."""
+    from celery_strategies.unique import stock
+
+    stock.prepare_stock_worker()
+
+
+def get_gates() -> tuple[Gate, ...]:
+    """Return the gates that follow those in ``execution/admission.py``."""
+    from celery_strategies.unique.worker import claim_start
+
+    return (claim_start,)
+
+
+# For each job
+
+
+def on_open(delivery: TaskDelivery) -> None:
+    """Read a message that has been decoded."""
+    from celery_strategies.resumable.job import read_yield
+    from celery_strategies.unique.worker import add_debounce_lock
+
+    read_yield(delivery)
+    add_debounce_lock(delivery)
+
+
+def on_start(delivery: TaskDelivery) -> None:
+    """Take part in a job that starts. This may set ``delivery.hooks``, which are then called around the run."""
+    from celery_strategies.resumable.job import attach_checkpointer
+
+    attach_checkpointer(delivery)
+
+
+def get_lost_job_properties(envelope: Envelope) -> dict[str, object]:
+    """Return the message properties that a retry inherits, if Celery retries the job of a dead child."""
+    from celery_strategies.resumable.job import get_saved_properties
+
+    return get_saved_properties(envelope)
+
+
+# In the background
+
+
+class Duty(Protocol):
+    """Periodic work that the sidecar does for a feature."""
+
+    #: When :meth:`run` is due, in ``time.monotonic()`` seconds.
+    next_run: float
+
+    def on_heartbeat(self, reply: HeartbeatReply) -> None:
+        """Take note of the reply to a heartbeat."""
+
+    def run(self, store: Store) -> Iterator[None]:
+        """Do the work. Yield between calls to Redis, so that heartbeats are not delayed."""
+
+    def finish(self, store: Store) -> None:
+        """Do what is left. The worker's last process calls this."""
+
+
+def create_duties(worker: SharedState) -> list[Duty]:
+    """Return the duties of a worker's sidecar."""
+    from celery_strategies.stats.reporter import UsageReporter
+
+    return [UsageReporter(worker)]
+
+
+def restore_state(app: Celery, channel: Any) -> None:
+    """Write over a Kombu channel what Redis may have lost. See ``worker/restore.py``."""
+    from celery_strategies.topics import restore_subscriptions
+
+    restore_subscriptions(app, channel)

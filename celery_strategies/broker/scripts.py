@@ -8,7 +8,7 @@ that a script shares with Python, so that no value is written twice:
 - ``kombu_names.SEP`` with that field of ``KombuNames``,
 - and ``keys.state(queue)`` with the concatenation that its entry of ``TEMPLATES`` in ``keys.py`` describes.
 
-A feature adds its own names through ``lua_names`` in ``features.py``.
+A feature adds its own names through ``get_lua_modules()`` in ``features.py``.
 
 A literal costs a call nothing, unlike a table or a function. A misspelled name fails here, before Redis runs anything.
 """
@@ -145,7 +145,7 @@ def _read_files() -> dict[str, str]:
 @cache
 def get_templates() -> dict[str, str]:
     """Return the templates of all keys, including those of the features."""
-    extra = (getattr(module, "TEMPLATES", {}) for module in features.load("lua_names"))
+    extra = (getattr(module, "TEMPLATES", {}) for module in features.get_lua_modules())
     return dict(ChainMap(TEMPLATES, *extra))
 
 
@@ -157,7 +157,7 @@ def _insert_values(source: str, kombu_names: KombuNames) -> str:
     """
     fields = {name.upper(): value for name, value in kombu_names._asdict().items()}
     extra = {
-        name: value for each in features.load("lua_names") for name, value in vars(each).items()
+        name: value for module in features.get_lua_modules() for name, value in vars(module).items()
     }
     shared = SimpleNamespace(
         constants=SimpleNamespace(**{**extra, **vars(constants)}),

@@ -86,10 +86,9 @@ def check_settings(
 
 
 @register("app")
-def check_features(*arguments: object) -> Iterator[Finding]:
+def check_features(app: Celery, settings: Settings, _: object) -> Iterator[Finding]:
     """Run the checks of the features."""
-    for check in features.load("app_checks"):
-        yield from check(*arguments)
+    return features.check_app(app, settings)
 
 
 @register("app")

@@ -122,7 +122,7 @@ class WorkerContext(SlotContext):
         self._has_credential_provider = any(
             getattr(server, "credential_provider", None) for server in self.broker.servers
         )
-        self._duties = [create(self) for create in features.load("sidecar_duties")]
+        self._duties = features.create_duties(self)
         self.sidecar = self._start_sidecar()
         self.supervise_sidecar()
 

@@ -95,7 +95,7 @@ class TaskDelivery(Delivery):
     #: Set when Celery submits the job to its pool.
     request: Request
     time_limits: TimeLimits
-    #: The seconds after which the slot's hard deadline ends the job: its hard time limit, or a feature's timeout.
+    #: The seconds after which the slot's hard deadline ends the job: its hard time limit, or ``checkpoint_timeout``.
     time_limit: float | None = None
     #: The Unix time in seconds before which the job must not start, if any. Set by admission.
     eta: float | None = None
@@ -109,7 +109,7 @@ class TaskDelivery(Delivery):
     #: More limits that the job must acquire, and what is called with its request in place of the run. Set by features.
     extra_limits: Sequence[TaskLimit] = ()
     run_instead: Callable[[Request], None] | None = None
-    #: Replaced by a feature that takes part in this job's run.
+    #: A job that uses checkpoints has its checkpointer here.
     hooks = RunHooks()
     #: Whether the tracer has called the task's function, and whether that call is still without an outcome.
     has_called_function = is_in_function = False
@@ -146,8 +146,7 @@ class TaskDelivery(Delivery):
             return outcome
         #: The values of ``settle_cost`` by the name of the limit, and a lock that keeps its calls to Redis in order.
         self.real_costs, self.costs_lock = dict[str, float](), threading.Lock()
-        for function in features.load("on_open"):
-            function(self)
+        features.on_open(self)
         return None
 
     @property
@@ -216,8 +215,7 @@ class TaskDelivery(Delivery):
             self.started_at = None
             slot.set_phase(Phase.FETCHED)
             return Requeued(RequeueReason.NOT_STARTED)
-        for function in features.load("on_start"):
-            function(self)
+        features.on_start(self)
         self.start_run(self.eta or 0)
         request.on_accepted(self.pid, time.monotonic())
         if self.is_acked and task.acks_late and not self.ack_early():

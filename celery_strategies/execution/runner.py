@@ -208,7 +208,7 @@ class TaskRunner(Consumer):
         self.task_buckets: dict[str, None] = {}
         upstream.disable_prefetch_restore(self)
         reset_signals_in_forks()
-        self._gates = (*GATES, *features.load("gates"))
+        self._gates = (*GATES, *features.get_gates())
         self._required_header = get_required_header(context.settings)
         #: Unix time in seconds.
         self._last_offer_at = 0.0

@@ -34,8 +34,7 @@ def observe_task(task: Task) -> None:
         wrap_once(task_class, "__call__", _observe_function, task_class)
     wrap_once(task, "retry", _observe_retry)
     wrap_once(task, "on_replace", _observe_replace)
-    for prepare in features.load("prepare_task"):
-        prepare(task)
+    features.prepare_task(task)
 
 
 def get_retry_cause() -> BaseException | None:

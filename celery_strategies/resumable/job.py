@@ -408,7 +408,7 @@ def get_job_checkpointer(delivery: TaskDelivery) -> JobCheckpointer:
     return vars(delivery).setdefault("hooks", created)
 
 
-# The functions that ``features.py`` lists
+# The functions that ``features.py`` calls
 
 
 def read_yield(delivery: TaskDelivery) -> None:

@@ -49,7 +49,7 @@ def validate_tasks(app: Celery, settings: Settings) -> None:
         is_resumable(task)
 
 
-def check_options(app: Celery, settings: Settings, _: object) -> Iterator[Finding]:
+def check_options(app: Celery, settings: Settings) -> Iterator[Finding]:
     """Warn about options that have no effect. That is not an error, because the jobs may go to other workers."""
     pool = settings.pool
     for task in app.tasks.values():

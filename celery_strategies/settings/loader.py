@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from types import ModuleType
@@ -107,7 +106,7 @@ def read_settings(
 
 def get_default_ranks(app: Celery) -> dict[str, int]:
     """Return the ranks that features give to queues. The app's tasks must have been imported."""
-    return dict(ChainMap(*(get_ranks(app) for get_ranks in features.load("queue_ranks"))))
+    return features.get_queue_ranks(app)
 
 
 def find_configured(conf: Mapping[str, object]) -> set[str]:

@@ -57,7 +57,7 @@ class Sidecar:
         self.waker = Waker(context)
         self.recoverer = Recoverer(context)
         self._evictions = EvictionMonitor(context.store)
-        self._duties = [create(context) for create in features.load("sidecar_duties")]
+        self._duties = features.create_duties(context)
         self._worker = context.table.worker
         self._worker.needs_promotion = True
         self._poll_at = 0.0

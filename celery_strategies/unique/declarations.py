@@ -10,7 +10,6 @@ from celery import Celery
 
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.publishing.declarations import Target, build_decorator, validate_wrappers
-from celery_strategies.settings import Settings
 from celery_strategies.unique.models import UniqueMode
 from celery_strategies.upstream import patches
 from celery_strategies.utils import is_number
@@ -124,6 +123,6 @@ def _declare(name: str, declaration: UniqueDeclaration) -> Callable[[Target], Ta
     return build_decorator(name, attach, key=declaration.key)
 
 
-def validate_tasks(app: Celery, _: Settings) -> None:
+def validate_tasks(app: Celery) -> None:
     """Raise ImproperlyConfigured if a wrapper hides one of the decorators from its task."""
     validate_wrappers(app.tasks.values(), UNIQUE_ATTRIBUTE)

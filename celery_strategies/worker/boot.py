@@ -46,9 +46,7 @@ def install_pool(worker: WorkController, settings: Settings) -> None:
         ImproperlyConfigured: The worker cannot run with these settings, tasks or queues, or on this broker.
     """
     validate_platform()
-    # Now, because a deploy may have replaced the package's files by the time that a child is forked.
-    for seam in features.SEAMS:
-        features.load(seam)
+    features.preload()
     validate_tasks(worker.app, settings)
     validate_strategy(worker.app.amqp.queues.consume_from.values(), settings)
     _validate_redis(worker.app, settings)
@@ -121,8 +119,7 @@ def validate_tasks(app: Celery, settings: Settings) -> None:
         get_max_backoff(task)
         validate_limits(task, settings)
     validate_wrappers(app.tasks.values(), LIMITS_ATTRIBUTE)
-    for validate in features.load("validate_tasks"):
-        validate(app, settings)
+    features.validate_tasks(app, settings)
 
 
 def _validate_redis(app: Celery, settings: Settings) -> None:

@@ -73,5 +73,4 @@ class StateRestorer:
             for queue in queues:
                 if not is_broadcast(queue):
                     declare_queue(queue.bind(channel))
-            for restore in features.load("restore_state"):
-                restore(self._consumer.app, channel)
+            features.restore_state(self._consumer.app, channel)

@@ -70,8 +70,7 @@ def _configure_stock_worker(worker: WorkController, settings: Settings) -> None:
         worker.app.steps["consumer"].add(PriorityLevelsStep)
     if settings.fair_share:
         signals.task_received.connect(Recorder(worker.app, settings).watch, weak=False)
-    for prepare in features.load("prepare_stock_worker"):
-        prepare()
+    features.prepare_stock_worker()
 
 
 def _count_levels(app: Celery, settings: Settings) -> int:

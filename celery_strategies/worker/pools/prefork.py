@@ -12,7 +12,6 @@ import os
 import signal
 import threading
 import time
-from collections import ChainMap
 from contextlib import suppress
 from io import FileIO
 
@@ -307,7 +306,7 @@ class ProcessPool(SlotPool[Child]):
         runs = EarlierRuns.read(envelope).add(
             tag.fetched_at, run_time, self.context.info.name, RunOutcome.CRASHED
         )
-        saved = ChainMap(*(read(envelope) for read in features.load("lost_job_properties")))
+        saved = features.get_lost_job_properties(envelope)
         return {**saved, **inherit_workflow(envelope), **runs.as_properties()}
 
     def reap(self, index: int) -> None:
