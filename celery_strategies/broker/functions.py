@@ -28,6 +28,8 @@ from celery_strategies.broker.scripts import Script
 
 #: A library is named ``celery_strategies_<Unix time of loading>_<digest>``.
 NAME_PREFIX = "celery_strategies_"
+#: The lines that precede the code of a library, and give its name and the prefix of its functions.
+HEADER_LINES = 2
 #: How many libraries a server keeps. A client whose library was deleted loads it again.
 MAX_LIBRARIES = 4
 #: The time between two attempts of a client to load its library, in seconds. It also keeps more than

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import groupby
 from typing import Any, Protocol, TypeAlias
 
@@ -127,14 +128,17 @@ def choose_prefix(channel: Any, queue: str, key: str | None) -> str:
 
 def run_script(channel: Any, prefix: str, name: str, *arguments: str) -> Any:
     """Run ``<name>.lua`` over a channel. Raises the errors of redis-py, on which Kombu tries again."""
-    from redis.exceptions import NoScriptError
+    from redis.exceptions import NoScriptError, ResponseError
 
     keys, client = get_channel_keys(channel, prefix), get_plain_client(channel, prefix)
     script = load_script(name, keys.names)
     try:
-        return client.evalsha(script.sha1, 1, keys.nothing, keys.prefix, *arguments)
-    except NoScriptError:
+        with suppress(NoScriptError):
+            return client.evalsha(script.sha1, 1, keys.nothing, keys.prefix, *arguments)
         return client.eval(script.source, 1, keys.nothing, keys.prefix, *arguments)
+    except ResponseError as error:
+        script.locate(error)
+        raise
 
 
 def get_channel_keys(channel: Any, prefix: str) -> Keys:

@@ -72,7 +72,11 @@ local function get_globals() return {_GLOBALS} end
 local KEYS, ARGV, {_GLOBALS}
 local function copy_globals() if not redis then {_GLOBALS} = get_globals() end end
 """
-_COMMENT_LINE = re.compile(r"^ *--.*$", re.MULTILINE)
+#: In a bundle, this and a file's name are on the line before the file's text. Other comments become empty lines.
+_FILE_MARKER = "--@"
+#: How Redis names a line of a bundle in an error.
+_POSITION = re.compile(r"@?user_(?:script|function): ?(\d+)")
+_COMMENT_LINE = re.compile(r"^ *--(?!@).*$", re.MULTILINE)
 #: An argument of a call, with up to two levels of parentheses, and a key with its arguments.
 _ARGUMENT = r"(?:[^(),]|\((?:[^()]|\([^()]*\))*\))+"
 _KEY = re.compile(rf"(?<![\w.])keys\.(\w+)(?:\(({_ARGUMENT}(?:,{_ARGUMENT})*)\))?")
@@ -88,6 +92,23 @@ class Script(NamedTuple):
     def from_source(cls, source: str) -> Script:
         """Return the script with this source."""
         return cls(source, hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest())
+
+    def locate(self, error: Exception, header_lines: int = 0) -> None:
+        """Rewrite the positions in an error's message, such as ``user_script:1841``, to ones like ``_jobs.lua:52``.
+
+        *header_lines* is the number of lines that were sent before the source.
+        """
+
+        def find_file(position: re.Match[str]) -> str:
+            lines = self.source.split("\n")[: int(position[1]) - header_lines]
+            for distance, line in enumerate(reversed(lines)):
+                if line.startswith(_FILE_MARKER):
+                    return f"{line.removeprefix(_FILE_MARKER)}.lua:{distance}"
+            return position[0]
+
+        error.args = tuple(
+            _POSITION.sub(find_file, text) if isinstance(text, str) else text for text in error.args
+        )
 
 
 @cache
@@ -110,7 +131,7 @@ def load_library(kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
 
 def _build_body(name: str) -> str:
     """Return the text of a script between the prelude's ``begin_call()`` and ``end_call()``."""
-    source = read_source(name)
+    source = _read_marked(name)
     if "\nend_call()" not in source:
         source = f"return end_call((function()\n{source}end)())\n"
     return f"begin_call()\n{source}"
@@ -119,7 +140,7 @@ def _build_body(name: str) -> str:
 def _bundle(opening: str, body: str, kombu_names: KombuNames) -> Script:
     """Return *opening*, the prelude, the modules that *body* needs, and *body*."""
     modules: dict[str, str] = {}
-    prelude = read_source("_prelude")
+    prelude = _read_marked("_prelude")
     _collect_modules(prelude + body, modules)
     # Redis runs a whole script in every call, and one function is created faster than one for each module.
     branches = (
@@ -129,6 +150,11 @@ def _bundle(opening: str, body: str, kombu_names: KombuNames) -> Script:
     loader = f"function load_module(name)\n{''.join(branches)}end\n"
     code = _COMMENT_LINE.sub("", opening + prelude + loader + body)
     return Script.from_source(_insert_values(_KEY.sub(_expand_key, code), kombu_names))
+
+
+def _read_marked(name: str) -> str:
+    """Return the text of ``<name>.lua`` after the line by which :meth:`Script.locate` finds it."""
+    return f"{_FILE_MARKER}{name}\n{read_source(name)}"
 
 
 def read_source(name: str) -> str:
@@ -202,7 +228,7 @@ def _expand_key(match: re.Match[str]) -> str:
         raise ValueError(f"{match[0]} does not fit the template {template}")
     terms = ["key_root"]
     for text, value in zip_longest(texts, values):
-        terms += filter(None, (text and _to_literal(text), value and f"({value.strip()})"))
+        terms += filter(None, (text and _to_literal(text), value and f"({value})"))
     return f"({' .. '.join(terms)})"
 
 
@@ -218,5 +244,5 @@ def _collect_modules(source: str, modules: dict[str, str]) -> None:
     """Add the text of each module that *source* requires, directly or indirectly, to *modules*."""
     for name in re.findall(r"require(?:_lazily)?\('(\w+)'\)", source):
         if name not in modules:
-            modules[name] = read_source(f"_{name}")
+            modules[name] = _read_marked(f"_{name}")
             _collect_modules(modules[name], modules)

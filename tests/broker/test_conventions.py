@@ -7,6 +7,8 @@ import re
 import pytest
 
 from celery_strategies.broker import scripts
+from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.functions import Functions
 from celery_strategies.broker.models import DeliveryTag, LimitId, QueueOptions, SubqueueId
 from celery_strategies.broker.scripts import PRODUCER_SCRIPTS, load_script, read_source
 from celery_strategies.settings import LimitRule
@@ -150,3 +152,20 @@ def test_a_running_worker_keeps_the_scripts_of_its_release(monkeypatch):
     read_source("heartbeat")
     monkeypatch.setattr("pathlib.Path.read_text", lambda *_, **__: "-- another release")
     assert read_source("unregister").startswith("-- Settle")
+
+
+@pytest.mark.parametrize("with_functions", [False, True])
+@pytest.mark.parametrize(
+    ("arguments", "file", "code"),
+    [
+        (("fetch", "worker", 0, "", "priority", "no number"), "fetch", "tonumber(call_number)"),
+        (("heartbeat", "worker", "", 0, "", "{}", ""), "_registration", "history.max_jobs > 0"),
+    ],
+)
+def test_a_lua_error_names_its_file_and_line(fleet, with_functions, arguments, file, code):
+    fleet.heartbeat("worker")
+    store = fleet.store
+    store.functions = Functions(store.connection, store.keys) if with_functions else None
+    line = read_source(file).partition(code)[0].count("\n") + 1
+    with pytest.raises(ResponseError, match=f"{file}.lua:{line}: attempt to compare"):
+        store.run_script(*arguments)

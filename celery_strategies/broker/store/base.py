@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from itertools import starmap
 from typing import Any, Literal
 
-from redis.exceptions import NoScriptError
+from redis.exceptions import NoScriptError, ResponseError
 
 from celery_strategies.broker.connection import Argument, RedisConnection, Reply
-from celery_strategies.broker.functions import Functions, FunctionUnavailableError
+from celery_strategies.broker.functions import HEADER_LINES, Functions, FunctionUnavailableError
 from celery_strategies.broker.keys import DEFAULT_NAMES, Keys, KombuNames
 from celery_strategies.broker.models import JobRecord, QueueSpec
 from celery_strategies.broker.scripts import FUNCTION_SCRIPTS, load_library, load_script
@@ -45,11 +46,17 @@ class BaseStore:
                     return self.functions.call(name, rest)
                 except FunctionUnavailableError:
                     pass
+                except ResponseError as error:
+                    library.locate(error, HEADER_LINES)
+                    raise
         script = load_script(name, self.keys.names)
         try:
-            return self.connection.execute("EVALSHA", script.sha1, *rest)
-        except NoScriptError:
+            with suppress(NoScriptError):
+                return self.connection.execute("EVALSHA", script.sha1, *rest)
             return self.connection.execute("EVAL", script.source, *rest)
+        except ResponseError as error:
+            script.locate(error)
+            raise
 
     def close(self) -> None:
         """Disconnect. The next call reconnects."""

@@ -344,7 +344,9 @@ def check_workers(history: History) -> Iterator[Violation]:
         for event in history.select("log", worker):
             # The script that publishes a unique job is meant to be refused by a full Redis, as a plain publish is.
             is_refusal = re.search("read only|callback publish .*'maxmemory'", event.text)
-            if "Unexpected error" in event.text or ("user_script" in event.text and not is_refusal):
+            if "Unexpected error" in event.text or (
+                re.search(r"user_script|\.lua:\d", event.text) and not is_refusal
+            ):
                 yield Violation("internal error", event.text, (worker,))
 
 

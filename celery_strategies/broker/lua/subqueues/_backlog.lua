@@ -10,7 +10,7 @@ local subqueues = require_lazily('subqueues')
 local backlog = {}
 
 -- Return the message that a free slot would probably fetch next, or nil if the queue is empty, paused or at its limit.
--- The second result is the reference of its record, if it has one. `priorities` is a string of digits.
+-- `priorities` is a string of digits.
 function backlog.peek(queue, priorities)
   local lists = {}
   for priority in priorities:gmatch('%d') do
@@ -27,7 +27,7 @@ function backlog.peek(queue, priorities)
     local message = ref and call('HGET', keys.messages, ref)
     message = message or commands.call_list('LINDEX', keys.kombu_list(queue, priority), -1)
     if message then
-      return message, ref
+      return message
     end
   end
 end
