@@ -7,7 +7,7 @@ a producer never loads what only workers use. ``broker/lua/jobs/_hooks.lua`` doe
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -117,7 +117,7 @@ def get_lost_job_properties(envelope: Envelope) -> dict[str, object]:
 # In the background
 
 
-class Duty(Protocol):
+class Duty(Hashable, Protocol):
     """Periodic work that the sidecar does for a feature."""
 
     #: When :meth:`run` is due, in ``time.monotonic()`` seconds.

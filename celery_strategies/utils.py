@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, MutableMapping
 from contextlib import contextmanager
+from datetime import timedelta
 from itertools import islice
-from typing import Any, TypeGuard, TypeVar
+from typing import Any, TypeGuard, TypeVar, overload
 
 T = TypeVar("T")
 
@@ -34,6 +35,15 @@ def batched(items: Iterable[T], size: int) -> Iterator[list[T]]:
 def is_number(value: object) -> TypeGuard[float]:
     """Return whether a value is an integer or a float, and not a boolean."""
     return isinstance(value, int | float) and not isinstance(value, bool)
+
+
+@overload
+def to_seconds(duration: float | timedelta) -> float: ...
+@overload
+def to_seconds(duration: object) -> object: ...
+def to_seconds(duration: object) -> object:
+    """Convert a timedelta to seconds. Return any other value as it is, for the caller to validate."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
 def format_count(count: int, noun: str = "job") -> str:

@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from datetime import timedelta
 from functools import wraps
 from itertools import islice
 from types import EllipsisType
@@ -88,7 +89,7 @@ from celery_strategies.settings import ALL_TENANTS, read_settings, validate_name
 from celery_strategies.stats.buckets import Resolution
 from celery_strategies.stats.models import UsageByTenant
 from celery_strategies.stats.store import get_usage
-from celery_strategies.utils import is_number
+from celery_strategies.utils import is_number, to_seconds
 from celery_strategies.worker.limit_overrides import Override
 
 Name: TypeAlias = str | int | UUID
@@ -112,18 +113,35 @@ def _connected(method: Method) -> Method:
     return cast("Method", call)
 
 
+def _get_given(**arguments: object) -> dict[str, Any]:
+    """Return the arguments that the caller has passed. Their default is ``...``, so that None can be refused."""
+    return {name: value for name, value in arguments.items() if value is not ...}
+
+
+def _as_selector(selector: JobSelector | str | UUID) -> JobSelector:
+    """Return a selector, or the one for a task id."""
+    if isinstance(selector, JobSelector):
+        return selector
+    if not (selector and isinstance(selector, str | UUID)):
+        raise ValueError(f"selector = {selector!r}: must be a JobSelector or a task id")
+    return JobSelector(ids=[str(selector)])
+
+
 class Client:
     """Reads and changes queues and jobs. It talks to Redis directly, and needs no running worker.
 
     Create one next to your app, and share it between threads. It connects on first use, and again after a fork. Its
-    methods block, so call them with `asyncio.to_thread` in a coroutine. Times are in seconds.
+    methods block, so call them with `asyncio.to_thread` in a coroutine. In a script, use `with Client(app) as client`.
+
+    A duration is a number of seconds, or a `timedelta`. The methods that change jobs take a `JobSelector`, or the id
+    of a job.
 
     Changes are in the audit log. They are made in small atomic steps, so an interrupted call can be repeated.
     A pause or a limit has a *target*: `queue=`, `tenant=` for all queues, both of them, or else `task=`.
 
     Args:
         app: The Celery app, whose broker is used.
-        actor: Whom the audit log names. By default, the user of this process.
+        actor: The user name for the audit log, such as `"alice"`. By default, the user of this process.
 
     Raises:
         StrategiesError: From each method, if Redis is unreachable or refuses a command, or a queue or task is unknown.
@@ -139,14 +157,23 @@ class Client:
         ```
     """
 
-    def __init__(self, app: Celery, actor: Actor | None = None) -> None:
+    def __init__(self, app: Celery, actor: str | Actor | None = None) -> None:
+        if isinstance(actor, str):
+            actor = Actor(actor, "python")
         if not isinstance(actor, Actor | None):
-            raise TypeError(f"actor = {actor!r}: must be an Actor from celery_strategies.admin")
-        self.app, self.actor = app, actor or Actor.for_current_user()
+            raise TypeError(f"actor = {actor!r}: must be a user name")
+        self.app = app
+        self.actor = actor or Actor.for_current_user()
         #: By process id, because a child must not use its parent's connection.
         self._stores: dict[int, PartitionStore] = {}
         self._tenant_header = ""
         instances.add(self)
+
+    def __enter__(self) -> Client:  # noqa: PYI034  # Self needs Python 3.11.
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
 
     @property
     def store(self) -> PartitionStore:
@@ -186,17 +213,19 @@ class Client:
         return Backlog(*map(sum, zip(*parts, strict=True)))
 
     @_connected
-    def get_snapshot(self, usage_period: float = 300, *, tenant: str | None = None) -> Snapshot:
+    def get_snapshot(
+        self, usage_period: float | timedelta = 300, *, tenant: str | None = None
+    ) -> Snapshot:
         """Read the state of all workers, queues, tenants and limits. Under load, counts can be slightly inconsistent.
 
         Args:
             usage_period: The seconds that the usage of queues and tenants covers, at most a day.
             tenant: A queue with thousands of waiting tenants lists only some. Make sure that this one is among them.
         """
-        return collect_snapshot(self.app, self.store, usage_period, tenant=tenant)
+        return collect_snapshot(self.app, self.store, to_seconds(usage_period), tenant=tenant)
 
     @_connected
-    def get_usage_history(self, queue: str, period: float) -> list[UsageByTenant]:
+    def get_usage_history(self, queue: str, period: float | timedelta) -> list[UsageByTenant]:
         """Read a queue's usage in each interval of a recent period.
 
         An interval is 15 seconds for up to 10 minutes, 10 minutes for up to 2 hours, and otherwise an hour. On a
@@ -210,7 +239,9 @@ class Client:
             The intervals, oldest first, including those without usage. None begins before the queue's first
             job, and the last ends now. The list is empty if the queue has had no job for a week.
         """
-        length, now = Resolution.select(period).interval, queries.get_time(self.store)
+        period = to_seconds(period)
+        length = Resolution.select(period).interval
+        now = queries.get_time(self.store)
         parts = defaultdict[float, list[UsageByTenant]](list)
         for each in self.store.partitions.get_mapped(queue):
             _, intervals = get_usage(each, queue, now, period)
@@ -225,7 +256,12 @@ class Client:
 
     @_connected
     def get_jobs(
-        self, task_ids: Iterable[str | UUID], *, timeout: float = SEARCH_TIMEOUT, **scope: Any
+        self,
+        task_ids: Iterable[str | UUID],
+        *,
+        queue: str | EllipsisType = ...,
+        tenant: Name | EllipsisType = ...,
+        timeout: float | timedelta = SEARCH_TIMEOUT,
     ) -> dict[str, Job]:
         """Return those of some jobs that are still in the broker, by id. The others have ended, or are not published.
 
@@ -237,18 +273,19 @@ class Client:
 
         Args:
             task_ids: The ids of the jobs.
+            queue: Search only this queue.
+            tenant: Return only the jobs of this tenant. Pass it if an id comes from a user.
             timeout: In seconds.
-            **scope: `queue` and `tenant`, which a job must have. Pass the tenant if an id comes from a user.
 
         Raises:
             TimeoutError: The search has not finished in time, so nothing is known about the missing jobs.
         """
         if isinstance(task_ids, (str, bytes)):
             raise TypeError("task_ids must be a list of ids, and not a single one")
-        selector = JobSelector(**scope)
+        selector = JobSelector(**_get_given(queue=queue, tenant=tenant))
         if not (ids := set(map(str, task_ids)) - {""}):
             return {}
-        return self._find_jobs(selector.replace(ids=ids), timeout, thorough=False)
+        return self._find_jobs(selector.replace(ids=ids), to_seconds(timeout), thorough=False)
 
     def _find_jobs(
         self, selector: JobSelector, timeout: float, *, thorough: bool
@@ -267,17 +304,35 @@ class Client:
         jobs = add_custom_states(self.app, list(found.values()), deadline - time.monotonic())
         return {job.id: job for job in jobs}
 
-    def get_job(self, task_id: str | UUID, **options: Any) -> Job | None:
+    def get_job(
+        self,
+        task_id: str | UUID,
+        *,
+        queue: str | EllipsisType = ...,
+        tenant: Name | EllipsisType = ...,
+        timeout: float | timedelta = SEARCH_TIMEOUT,
+    ) -> Job | None:
         """Return a job with its state and its progress, or None if `get_jobs` does not find it.
 
         Args:
             task_id: The id of the job.
-            **options: `queue`, `tenant` and `timeout`, as for `get_jobs`.
+            queue: Search only this queue.
+            tenant: Find the job only if it belongs to this tenant.
+            timeout: Seconds after which to raise TimeoutError.
         """
-        return self.get_jobs([task_id], **options).get(str(task_id))
+        return self.get_jobs([task_id], queue=queue, tenant=tenant, timeout=timeout).get(
+            str(task_id)
+        )
 
     @_connected
-    def get_position(self, task_id: str | UUID, **options: Any) -> int | None:
+    def get_position(
+        self,
+        task_id: str | UUID,
+        *,
+        queue: str | EllipsisType = ...,
+        tenant: Name | EllipsisType = ...,
+        timeout: float | timedelta = SEARCH_TIMEOUT,
+    ) -> int | None:
         """Return a job's position among the queued jobs of its own tenant, from 1, or None if it is not queued.
 
         The position is an estimate: a job with a higher priority, or one that comes due, may still go first, and one
@@ -285,10 +340,12 @@ class Client:
 
         Args:
             task_id: The id of the job.
-            **options: `queue`, `tenant` and `timeout`, as for `get_jobs`.
+            queue: Search only this queue.
+            tenant: Find the job only if it belongs to this tenant.
+            timeout: Seconds after which to raise TimeoutError.
         """
-        deadline = time.monotonic() + options.get("timeout", SEARCH_TIMEOUT)
-        job = self.get_job(task_id, **options)
+        deadline = time.monotonic() + to_seconds(timeout)
+        job = self.get_job(task_id, queue=queue, tenant=tenant, timeout=timeout)
         if job is None or job.stored.job_list is None:
             return None
         selector = JobSelector(tenant=job.tenant) if job.tenant else ALL_JOBS
@@ -303,7 +360,7 @@ class Client:
         queue: str | None = None,
         tenant: str | None = None,
         fingerprint: str | None = None,
-        timeout: float = math.inf,
+        timeout: float | timedelta = math.inf,
         snapshot: Snapshot | None = None,
     ) -> Explanation:
         """Tell an operator why a job is not running, or from the result backend how it has ended.
@@ -321,7 +378,7 @@ class Client:
         """
         scope: dict[str, Any] = {"queue": queue, "tenant": tenant, "fingerprint": fingerprint}
         selector = JobSelector(**{name: value for name, value in scope.items() if value})
-        deadline = time.monotonic() + timeout
+        deadline = time.monotonic() + to_seconds(timeout)
 
         def find(whole_id: str) -> dict[str, Job]:
             return self._find_jobs(
@@ -416,7 +473,7 @@ class Client:
         offset: int = 0,
         limit: int | None = 50,
         slowest: bool = False,
-        timeout: float = math.inf,
+        timeout: float | timedelta = math.inf,
     ) -> JobPage:
         """Return a page of jobs. The search ends as soon as the page is full.
 
@@ -431,7 +488,9 @@ class Client:
             if not (states := selector.get_states().intersection(FINISHED_STATES)):
                 raise StrategiesError("only finished jobs have a run time")
             selector = selector.replace(states=states)
-        search = Search(self.app, self.store, selector, timeout, thorough=timeout == math.inf)
+        search = Search(
+            self.app, self.store, selector, to_seconds(timeout), thorough=timeout == math.inf
+        )
         jobs, timed_out, was_classifying = [], False, search.is_classifying()
         candidates = (
             search
@@ -482,7 +541,7 @@ class Client:
     @_connected
     def retry(
         self,
-        selector: JobSelector,
+        selector: JobSelector | str | UUID,
         *,
         start_over: bool = False,
         dry_run: bool = False,
@@ -506,6 +565,7 @@ class Client:
         Raises:
             StrategiesError: The selector excludes failed jobs.
         """
+        selector = _as_selector(selector)
         operation = self._begin("retry", selector, {JobState.FAILED}, start_over=start_over or None)
         now = operation.search.now
 
@@ -538,7 +598,7 @@ class Client:
     @_connected
     def run_now(
         self,
-        selector: JobSelector,
+        selector: JobSelector | str | UUID,
         *,
         dry_run: bool = False,
         on_progress: ProgressCallback | None = None,
@@ -555,6 +615,7 @@ class Client:
         Raises:
             StrategiesError: The selector includes only running or finished jobs.
         """
+        selector = _as_selector(selector)
         operation = self._begin("run now", selector, UNSTARTED_STATES)
         now = operation.search.now
 
@@ -577,7 +638,7 @@ class Client:
     @_connected
     def move(
         self,
-        selector: JobSelector,
+        selector: JobSelector | str | UUID,
         to: str,
         *,
         create: bool = False,
@@ -601,6 +662,7 @@ class Client:
             StrategiesError: The queue is unknown or for broadcasts, or only finished jobs are selected.
             ValueError: The queue's name is invalid.
         """
+        selector = _as_selector(selector)
         operation = self._begin("move", selector, UNFINISHED_STATES, to=to)
         operation.search.ignores = lambda name: name == to or is_broadcast_queue(name)
         configured = self.app.amqp.queues.get(validate_name(to))
@@ -624,7 +686,7 @@ class Client:
     @_connected
     def cancel(
         self,
-        selector: JobSelector,
+        selector: JobSelector | str | UUID,
         *,
         terminate: bool = False,
         dry_run: bool = False,
@@ -650,13 +712,14 @@ class Client:
         Raises:
             StrategiesError: Only finished jobs are selected.
         """
+        selector = _as_selector(selector)
         cancellation = Cancellation(self.app, self.store, self.actor, selector, terminate)
         return cancellation.cancel(dry_run, on_progress)
 
     @_connected
     def delete(
         self,
-        selector: JobSelector,
+        selector: JobSelector | str | UUID,
         *,
         dry_run: bool = False,
         on_progress: ProgressCallback | None = None,
@@ -668,38 +731,60 @@ class Client:
             dry_run: Count the jobs, and change nothing.
             on_progress: Called now and then with the number of jobs changed so far.
         """
+        selector = _as_selector(selector)
         operation = self._begin("delete", selector, set(JobState))
         return operation.run(
             lambda job: Edit(job.stored), dry_run, on_progress, applies_to_all=True
         )
 
     @_connected
-    def pause(self, *, seconds: float | None = None, **names: Name) -> Change:
+    def pause(
+        self,
+        *,
+        queue: str | EllipsisType = ...,
+        tenant: Name | EllipsisType = ...,
+        task: str | EllipsisType = ...,
+        seconds: float | timedelta | None = None,
+    ) -> Change:
         """Stop starting the jobs of a target. Running jobs continue, except the resumable ones of a paused tenant.
 
         Args:
+            queue: Pause this queue, or with `tenant` only that tenant's jobs in it.
+            tenant: Pause this tenant. Its pause in all queues is independent of those in single queues.
+            task: Pause the task with this name, in all queues.
             seconds: When to resume automatically. By default, never.
-            **names: The target. A tenant's pause in all queues is independent of those in single queues.
         """
-        target, until_ms = Target.parse(names), queries.get_pause_end(self.store, seconds)
+        target = Target.parse(_get_given(queue=queue, tenant=tenant, task=task))
+        until_ms = queries.get_pause_end(self.store, to_seconds(seconds))
         self.store.partitions.record()  # For resume(), in case the mapping changes.
         stores = find_stores(self.app, self.store, target)
         reject_wildcard(stores, target)
         for store in stores:
             store.pause(target.pause_id, until_ms)
-        self._audit("pause", **target._asdict(), seconds=seconds)
+        self._audit("pause", **target._asdict(), seconds=to_seconds(seconds))
         return Change(
             f"{target.describe()} is {format_pause(until_ms / 1000)}", check_tenant(stores, target)
         )
 
     @_connected
-    def resume(self, **names: Name) -> Change:
+    def resume(
+        self,
+        *,
+        queue: str | EllipsisType = ...,
+        tenant: Name | EllipsisType = ...,
+        task: str | EllipsisType = ...,
+    ) -> Change:
         """End the pause of a target, or the back-off of a whole task.
 
         Args:
-            **names: The target, as it was paused. A tenant that is paused in all queues cannot be resumed in one.
+            queue: As it was passed to `pause`.
+            tenant: Likewise. A tenant that is paused in all queues cannot be resumed in only one.
+            task: Likewise.
         """
-        queue, tenant, _ = target = Target.parse(names)
+        return self._resume(Target.parse(_get_given(queue=queue, tenant=tenant, task=task)))
+
+    def _resume(self, target: Target) -> Change:
+        queue, tenant, _ = target
         stores, now = find_stores(self.app, self.store, target), queries.get_time(self.store)
         paused = set[str | None]()  # The queues in which the target is paused. None stands for all.
         for store in stores:
@@ -724,10 +809,12 @@ class Client:
     def set_limit(
         self,
         *,
+        queue: str | EllipsisType = ...,
+        tenant: Name | EllipsisType = ...,
+        task: str | EllipsisType = ...,
         to: int | str | None = None,
         rate: str | None = None,
         burst: int | str | None = None,
-        **names: Name,
     ) -> Change:
         """Override the given parts of a target's limit, and keep the others. Without any part, reset the limit.
 
@@ -735,16 +822,17 @@ class Client:
         all parts, and ends a back-off. The result describes the whole rule that is then in force.
 
         Args:
+            queue: Limit this queue, or with `tenant` only that tenant's jobs in it.
+            tenant: Limit this tenant. `"*"` sets the default for each tenant.
+            task: The name of a task limit, with its key if it has one, as in `proj.sync[acme]`.
             to: The most jobs that run at once, or a share of the slots such as `"75%"`.
             rate: The most starts, such as `"100/m"`.
             burst: How many jobs the rate lets start at once.
-            **names: The target. The tenant `"*"` sets the default for each tenant. `task` is the
-                name of a task limit, with its key if it has one, as in `proj.sync[acme]`.
 
         Raises:
             ImproperlyConfigured: The rule is invalid, or would apply separately in several partitions.
         """
-        target = Target.parse(names)
+        target = Target.parse(_get_given(queue=queue, tenant=tenant, task=task))
         parts = {"to": to, "rate": rate, "burst": burst}
         parts = {part: value for part, value in parts.items() if value is not None}
         override = Override.parse(self.app, target, parts)
@@ -753,21 +841,22 @@ class Client:
         override.validate(self.store)
         for store in (stores := find_stores(self.app, self.store, target, is_limit=True)):
             override.apply(store)
-        self._audit("set limit", **target._asdict(), **parts, reset=not parts or None)
+        self._audit("set limit", **target._asdict(), **(parts or {"reset": True}))
         warning = None if target.tenant == ALL_TENANTS else check_tenant(stores, target)
         return Change(override.describe(stores[0]), warning)
 
     @_connected
-    def set_weight(self, weight: float | None, **names: Name) -> Change:
+    def set_weight(self, weight: float | None, *, queue: str, tenant: Name) -> Change:
         """Override a tenant's fair-share weight in a queue, also for jobs that are already queued.
 
         Args:
             weight: The new weight. None restores the weight from the message headers.
-            **names: `queue` and `tenant`.
+            queue: The queue in which the weight applies.
+            tenant: The tenant.
         """
-        queue, tenant, _ = target = Target.parse(names)
-        if not (queue and tenant):
-            raise ValueError("only a tenant has a weight: specify the tenant and its queue")
+        queue = parse_name("queue", queue)
+        tenant = parse_name("tenant", tenant)
+        target = Target(queue, tenant)
         if weight is not None and not (is_number(weight) and MIN_WEIGHT <= weight <= MAX_WEIGHT):
             raise ValueError(
                 f"the weight must be a number from {MIN_WEIGHT:f} to {MAX_WEIGHT:.0f}. To stop a tenant, use `pause`"
@@ -777,7 +866,8 @@ class Client:
             reject_wildcard(stores, target)
         for store in stores:
             store.set_weight(queue, tenant, weight)
-        self._audit("set weight", **target._asdict(), weight=weight, reset=weight is None or None)
+        change = {"reset": True} if weight is None else {"weight": weight}
+        self._audit("set weight", **target._asdict(), **change)
         result = "its default weight" if weight is None else f"weight {weight:g}"
         return Change(f"{target.describe()} has {result}", check_tenant(stores, target))
 
@@ -787,7 +877,7 @@ class Client:
         *,
         max_jobs: int | EllipsisType = ...,
         max_bytes: int | EllipsisType | None = ...,
-        max_age: int | EllipsisType = ...,
+        max_age: int | timedelta | EllipsisType = ...,
     ) -> None:
         """Change how many failed jobs are kept, and drop the surplus now. The limits that you leave out stay.
 
@@ -799,10 +889,9 @@ class Client:
         Raises:
             ValueError: A limit is not an integer from 0 to 10**15.
         """
-        limits = {"max_jobs": max_jobs, "max_bytes": max_bytes, "max_age": max_age}
-        changes: dict[str, Any] = {
-            name: value for name, value in limits.items() if value is not ...
-        }
+        if isinstance(max_age, timedelta):
+            max_age = math.ceil(max_age.total_seconds())
+        changes = _get_given(max_jobs=max_jobs, max_bytes=max_bytes, max_age=max_age)
         if not changes:
             raise ValueError("specify a limit to change: max_jobs, max_bytes or max_age")
         for name, value in changes.items():

@@ -140,7 +140,18 @@ def _explain_in_partition(store: PartitionStore, snapshot: Snapshot, job: Job) -
         reason = Reason(FetchStep.POSITION, "the job has only just arrived where it is. Ask again")
         return Explanation(description, [reason])
     explainer = _Explainer(store, snapshot, queue, job, job_list, message.jobs_ahead)
-    checks = {step: getattr(explainer, f"check_{step.name.lower()}") for step in FetchStep}
+    checks = {
+        FetchStep.WORKERS: explainer.check_workers,
+        FetchStep.PAUSE: explainer.check_pause,
+        FetchStep.SINGLE_ACTIVE_CONSUMER: explainer.check_single_active_consumer,
+        FetchStep.CONSUMER_PRIORITY: explainer.check_consumer_priority,
+        FetchStep.STRATEGY: explainer.check_strategy,
+        FetchStep.PRIORITY: explainer.check_priority,
+        FetchStep.FAIR_SHARE: explainer.check_fair_share,
+        FetchStep.LIMITS: explainer.check_limits,
+        FetchStep.POSITION: explainer.check_position,
+        FetchStep.SLOTS: explainer.check_slots,
+    }
     reasons = [Reason(step, text) for step, check in checks.items() for text in check()]
     is_next = Reason(FetchStep.SLOTS, "the job is next, and runs in the first free slot")
     return Explanation(description, reasons or [is_next])

@@ -9,6 +9,7 @@ import math
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields
+from datetime import timedelta
 from functools import lru_cache
 from typing import Any
 
@@ -16,6 +17,7 @@ from celery_strategies.admin.snapshot import FINISHED_STATES, HISTORY_STATES, Jo
 from celery_strategies.broker.models.ids import parse_name
 from celery_strategies.broker.operations.browse import StoredJob
 from celery_strategies.unique.models import UniqueMode
+from celery_strategies.utils import to_seconds
 
 #: Celery ends a value with three dots where it has left out the rest of a text or of a collection.
 _CUT = r"""\.\.\.(?:['")\]},]| \{|$)"""
@@ -211,8 +213,8 @@ class JobSelector:
     error: str | None = None
     reason: str | None = None
     worker: str | None = None
-    older_than: float | None = None
-    newer_than: float | None = None
+    older_than: float | timedelta | None = None
+    newer_than: float | timedelta | None = None
 
     def __new__(cls, **conditions: object) -> JobSelector:  # noqa: PYI034  # Self needs Python 3.11.
         """Refuse None, which ``__init__`` cannot tell from a condition that was left out."""
@@ -225,14 +227,20 @@ class JobSelector:
             object.__setattr__(self, "tenant", parse_name("tenant", self.tenant))
         for name, value in self.get_conditions().items():
             if name in ("older_than", "newer_than"):
-                if not isinstance(value, int | float) or not 0 <= value < math.inf:
+                seconds = to_seconds(value)
+                object.__setattr__(self, name, seconds)
+                if not isinstance(seconds, int | float) or not 0 <= seconds < math.inf:
                     raise ValueError(f"{name} = {value!r}: must be a number of seconds")
             elif not value or (name == "arguments" and not _compile_words(str(value))):
                 raise ValueError(f"{name} must not be empty")
             elif isinstance(value, str) == (name in ("states", "ids")):
                 kind = "a list" if name in ("states", "ids") else "a string"
                 raise ValueError(f"{name} = {value!r}: must be {kind}")
-        if self.older_than and self.newer_than is not None and self.older_than >= self.newer_than:
+        if (
+            self.older_than
+            and self.newer_than is not None
+            and to_seconds(self.older_than) >= to_seconds(self.newer_than)
+        ):
             raise ValueError("no job can match: older_than must be less than newer_than")
         if self.states is not None:
             object.__setattr__(self, "states", frozenset(map(JobState, self.states)))
@@ -292,10 +300,10 @@ class JobSelector:
         if self.reason and self.reason.lower() not in reason.lower():
             gaps.append("reason cut short" if " characters omitted] " in reason else None)
         if self.older_than is not None or self.newer_than is not None:
-            max_age = math.inf if self.newer_than is None else self.newer_than
+            max_age = math.inf if self.newer_than is None else to_seconds(self.newer_than)
             if job.since is None:
                 gaps.append("age unknown")
-            elif not (self.older_than or 0) <= max(0, now - job.since) < max_age:
+            elif not to_seconds(self.older_than or 0) <= max(0, now - job.since) < max_age:
                 return None
         return None if None in gaps else list(filter(None, gaps))
 

@@ -76,6 +76,8 @@ def weight(client: Client, reset: bool, to: float | None = None, **target: str) 
     """Override the fair-share weight of a tenant in a queue."""
     if reset != (to is None):
         raise click.UsageError("specify either a weight or --reset")
+    if target.keys() != {"queue", "tenant"}:
+        raise ValueError("only a tenant has a weight: specify the tenant and its queue")
     _print_change(client.set_weight(to, **target))
 
 

@@ -16,7 +16,7 @@ from celery.exceptions import Retry
 from celery_strategies.errors import invalid_setting
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.upstream.app import task_stack
-from celery_strategies.utils import is_number
+from celery_strategies.utils import is_number, to_seconds
 
 #: In seconds. A job that asks for a longer delay fails.
 MAX_DELAY = 86_400
@@ -77,7 +77,7 @@ class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and
 
 def get_max_backoff(task: Task) -> float:
     """Return a task's ``max_backoff`` in seconds. Raise ImproperlyConfigured for an invalid one."""
-    value = getattr(task, "max_backoff", DEFAULT_MAX_BACKOFF)
+    value = to_seconds(getattr(task, "max_backoff", DEFAULT_MAX_BACKOFF))
     if not is_number(value) or not 0 <= value < math.inf:
         rule = "must be a number of seconds of at least 0"
         raise invalid_setting(f"{task.name}: max_backoff", value, rule)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
 from decimal import Decimal
 from functools import partial
 from numbers import Real
@@ -31,6 +32,7 @@ from celery_strategies.settings import (
     parse_limit_rule,
     validate_name,
 )
+from celery_strategies.utils import to_seconds
 
 #: The attribute of a task function or class that holds its limit declarations.
 LIMITS_ATTRIBUTE = "strategies_limits"
@@ -64,7 +66,7 @@ def limit(
     key: KeyFunction | None = None,
     per_tenant: bool = False,
     name: str | None = None,
-    duration: float | None = None,
+    duration: float | timedelta | None = None,
     cost: Cost | None = None,
 ) -> Callable[[Target], Target]:
     """Limit the concurrency or rate of a task across all queues and workers.
@@ -114,7 +116,10 @@ def limit(
 
 
 def limits_concurrency(
-    to: int, key: KeyFunction | None = None, duration: float | None = None, group: str | None = None
+    to: int,
+    key: KeyFunction | None = None,
+    duration: float | timedelta | None = None,
+    group: str | None = None,
 ) -> Callable[[Target], Target]:
     """Limit the concurrency of a task. Equivalent to ``limit`` without a rate.
 
@@ -273,7 +278,7 @@ def _build_decorator(
     options: Mapping[str, object],
     key: KeyFunction | None,
     name: str | None,
-    duration: float | None,
+    duration: float | timedelta | None,
     cost: Cost | None = None,
     *,
     per_tenant: object = False,
@@ -284,7 +289,8 @@ def _build_decorator(
     if key is not None and not callable(key):
         requirement = "must be a callable that accepts the task's arguments"
         raise invalid_setting(f"{decorator_name}: key", key, requirement)
-    if duration is not None and duration < MIN_DURATION:
+    seconds = 0 if duration is None else to_seconds(duration)
+    if duration is not None and seconds < MIN_DURATION:
         requirement = f"must be at least {MIN_DURATION} seconds"
         raise invalid_setting(f"{decorator_name}: duration", duration, requirement)
     try:
@@ -298,7 +304,7 @@ def _build_decorator(
         raise invalid_setting(
             f"{decorator_name}: cost", cost, f"must be a callable, or {COST_RULE}"
         )
-    declaration = LimitDeclaration(rule, name, key, 1000 * (duration or 0), cost, per_tenant)
+    declaration = LimitDeclaration(rule, name, key, 1000 * seconds, cost, per_tenant)
     return build_decorator(
         decorator_name, partial(_attach_declaration, declaration), key=key, cost=cost
     )

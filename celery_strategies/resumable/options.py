@@ -11,7 +11,7 @@ from celery_strategies.checks.registry import Finding
 from celery_strategies.errors import invalid_setting
 from celery_strategies.execution.coroutines import has_async_function
 from celery_strategies.settings import Settings, validate_time_slice
-from celery_strategies.utils import is_number
+from celery_strategies.utils import is_number, to_seconds
 
 
 def is_resumable(task: Task) -> bool:
@@ -32,7 +32,7 @@ def get_time_slice(task: Task, settings: Settings) -> float:
 
 def get_checkpoint_timeout(task: Task) -> float:
     """Return a task's ``checkpoint_timeout`` in seconds, or infinity. Raise ImproperlyConfigured for an invalid one."""
-    value = getattr(task, "checkpoint_timeout", None)
+    value = to_seconds(getattr(task, "checkpoint_timeout", None))
     if value is None:
         return math.inf
     if not is_number(value) or not value > 0:

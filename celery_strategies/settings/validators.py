@@ -29,7 +29,7 @@ from celery_strategies.settings.models import (
     LimitSettings,
 )
 from celery_strategies.strategies import STRATEGIES
-from celery_strategies.utils import is_number
+from celery_strategies.utils import is_number, to_seconds
 
 Validator: TypeAlias = Callable[[str, object], object]
 
@@ -165,16 +165,16 @@ def _validate_integer(setting: str, value: object, minimum: int, maximum: float 
 
 def _validate_seconds(setting: str, value: object, minimum: float, maximum: float) -> float:
     """Require a duration in seconds within inclusive bounds."""
-    if is_number(value) and minimum <= value <= maximum:
-        return float(value)
+    if is_number(seconds := to_seconds(value)) and minimum <= seconds <= maximum:
+        return float(seconds)
     requirement = f"must be a number of seconds from {minimum} to {maximum}"
     raise invalid_setting(setting, value, requirement)
 
 
 def validate_time_slice(setting: str, value: object) -> float:
     """Require a number of seconds of at least 0. With infinity, a job never yields."""
-    if is_number(value) and value >= 0:
-        return float(value)
+    if is_number(seconds := to_seconds(value)) and seconds >= 0:
+        return float(seconds)
     raise invalid_setting(setting, value, "must be a number of seconds of at least 0, or math.inf")
 
 

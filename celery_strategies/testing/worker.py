@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from contextvars import Context
-from datetime import datetime, timezone
+from datetime import datetime, timedelta, timezone
 from functools import cached_property
 from typing import Any, TypeVar
 from unittest.mock import patch
@@ -32,6 +32,7 @@ from celery_strategies.testing.in_process import InProcessWorker
 from celery_strategies.testing.jobs import Attempt, HeldDelivery, read_job
 from celery_strategies.testing.redirect import redirect_app
 from celery_strategies.testing.server import TemporaryRedis
+from celery_strategies.utils import to_seconds
 
 T = TypeVar("T")
 
@@ -120,7 +121,7 @@ class Worker:
         return [job for job in jobs if name in (None, job.task)]
 
     def run(
-        self, seconds: float = 0, *, propagate: bool = True, interrupt: bool = False
+        self, seconds: float | timedelta = 0, *, propagate: bool = True, interrupt: bool = False
     ) -> list[Attempt]:
         """Run jobs one after another, including those that they publish, until none can start.
 
@@ -141,6 +142,7 @@ class Worker:
             ValueError: *seconds* is negative or infinite.
         """
         __tracebackhide__ = True
+        seconds = to_seconds(seconds)
         if not 0 <= seconds < math.inf:
             raise ValueError(f"seconds = {seconds!r}: must be a finite number, and not negative")
         end, jobs = round(self._clock.time() + seconds, 3), list[Attempt]()

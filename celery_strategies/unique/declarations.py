@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, overload
 
 from celery import Celery
 
@@ -12,7 +12,7 @@ from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.publishing.declarations import Target, build_decorator, validate_wrappers
 from celery_strategies.unique.models import UniqueMode
 from celery_strategies.upstream import patches
-from celery_strategies.utils import is_number
+from celery_strategies.utils import is_number, to_seconds
 
 #: The attribute of a task function or class that holds its declaration.
 UNIQUE_ATTRIBUTE = "strategies_unique"
@@ -29,15 +29,26 @@ class UniqueDeclaration(NamedTuple):
     max_wait_ms: float | None = None
 
 
+@overload
+def unique(task: Target, /) -> Target: ...
+@overload
 def unique(
     *, until: Literal["start", "end"] = "start", key: Callable[..., object] | None = None
-) -> Callable[[Target], Target]:
+) -> Callable[[Target], Target]: ...
+def unique(
+    task: Target | None = None,
+    /,
+    *,
+    until: Literal["start", "end"] = "start",
+    key: Callable[..., object] | None = None,
+) -> Target | Callable[[Target], Target]:
     """Drop a call of a task while an equal job exists. The caller then gets that job's result.
 
     Jobs are equal if they have the same task, tenant and arguments, whether those are passed by position or by name.
     A retry, and a step of a chain, group or chord, is never dropped. Nor is a call with ``link`` or ``link_error``.
 
     Args:
+        task: What is decorated, if you write ``@unique`` without parentheses.
         until: For how long a job suppresses its duplicates: until it starts, or until it ends, including its retries.
         key: A callable that receives the call's arguments, and returns the JSON-serializable value to compare in
             their place. Returning None exempts the call.
@@ -57,7 +68,8 @@ def unique(
     """
     if until not in ("start", "end"):
         raise invalid_setting("unique: until", until, "must be 'start' or 'end'")
-    return _declare("unique", UniqueDeclaration(until, key))
+    decorate: Callable[[Target], Target] = _declare("unique", UniqueDeclaration(until, key))
+    return decorate if task is None else decorate(task)
 
 
 def debounce(
@@ -98,7 +110,7 @@ def debounce(
 
 def _parse_wait(setting: str, value: object) -> float:
     """Convert a duration to milliseconds."""
-    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    seconds = to_seconds(value)
     if not is_number(seconds) or not 0 < seconds <= MAX_WAIT:
         raise invalid_setting(
             setting, value, "must be a number of seconds above 0, and at most a year"

@@ -60,5 +60,5 @@ def test_remote_control_warns_of_a_name_that_the_worker_does_not_know(make_worke
 
 
 def test_an_invalid_actor_is_refused_before_any_change(app):
-    with pytest.raises(TypeError, match="must be an Actor"):
-        Client(app, actor="alice")
+    with pytest.raises(TypeError, match="must be a user name"):
+        Client(app, actor=7)

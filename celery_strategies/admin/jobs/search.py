@@ -297,13 +297,15 @@ class StoreSearch:
         replies = self.store.find_with_newest(
             sorted(task_ids), keys, with_bodies=self.reader.with_bodies
         )
-        for first, second, raw in list(replies):
-            if isinstance(first, int):
-                listed[raw] = StoredJob(raw, lists[first][0], None, lists[first][1], second)
-            elif (
-                record := JobRecord.parse(first, second, raw)
-            ).state is not RecordState.UNREPORTED:
-                found.append(self._place(record))
+        for reply in list(replies):
+            match reply:
+                case (int(list_index), jobs_ahead, message):
+                    queue, job_list = lists[list_index]
+                    listed[message] = StoredJob(message, queue, None, job_list, jobs_ahead)
+                case (reference, encoded, message):
+                    record = JobRecord.parse(reference, encoded, message)
+                    if record.state is not RecordState.UNREPORTED:
+                        found.append(self._place(record))
         return self.select(found + _having_ids(listed.values(), task_ids))
 
     def find_by_prefix(self, queues: Iterable[str], prefix: str) -> Iterator[Job]:

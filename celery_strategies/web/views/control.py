@@ -91,6 +91,8 @@ def _apply(client: Client, action: str, target: dict[str, Any]) -> Change:
     if action == "resume":
         return client.resume(**target)
     if action == "weight":
+        if target.keys() != {"queue", "tenant"}:
+            raise ValueError("only a tenant has a weight: specify the tenant and its queue")
         return client.set_weight(float(text) if (text := _get_field("weight")) else None, **target)
     if action == "limit":
         return client.set_limit(**target, **_get_edited_parts())
