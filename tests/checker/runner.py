@@ -198,7 +198,12 @@ def _record_remaining_jobs(cluster: Cluster, client: Any) -> None:
             if record["state"] == "succeeded":
                 cluster.journal.record("succeeded", job=job_id, text=record["queue"])
             elif record["state"] in ("cancelled", "expired"):
-                cluster.journal.record("discarded", job=job_id, text=record["queue"])
+                message = client.hget(key.removesuffix("records") + "messages", reference)
+                # The operator has cancelled a reminder, and the id now belongs to another job.
+                is_reminder = json.loads(message)["headers"].get("task") == "reminder"
+                cluster.journal.record(
+                    "discarded", job="" if is_reminder else job_id, text=record["queue"]
+                )
             elif record["state"] != "failed":
                 cluster.journal.record("leftover", job=job_id, text=f"{job_id} {record['state']}")
 
