@@ -56,7 +56,8 @@ TEMPLATES = {
     "state": "{<queue>}:state",
     "scheduled": "{<queue>}:scheduled",
     "failed": "{<queue>}:failed",
-    "history": "{<queue>}:history",
+    # Named like the setting strategies_keep_succeeded, which also covers cancelled and expired jobs.
+    "history": "{<queue>}:succeeded",
     "cancelled": "{<queue>}:cancelled",
     "expired": "{<queue>}:expired",
     "by_tenant": "{<queue>}:by_tenant",

@@ -30,7 +30,7 @@ return found
 #: The keys in which each member belongs to one record.
 MEMBER_KEYS = (
     r"messages|repeats|failed_ids|outbox|"
-    r"\{.+\}:(scheduled|failed|history|cancelled|expired|evictable|protected|unreported|by_tenant|jobs:.*)"
+    r"\{.+\}:(scheduled|failed|succeeded|cancelled|expired|evictable|protected|unreported|by_tenant|jobs:.*)"
 )
 
 
@@ -90,7 +90,8 @@ def _list_needed(reference: str, record: dict[str, Any]) -> Iterator[Entry]:
         member = f"{record['member'].partition(' ')[0]} {reference}"
         tenant = ID_SEPARATOR if record.get("unsorted") else _get_tenant(record.get("subqueue", ""))
         yield f"{queue}:by_tenant", f"{tenant}\0{state}\0{member}"
-        for name in {state, record.get("kind", state)} - {"succeeded"}:
+        kind = record.get("kind", state)
+        for name in {state, "succeeded" if kind == "history" else kind}:
             yield f"{queue}:{name}", member
 
 

@@ -41,7 +41,7 @@ def client(app, redis, make_worker, send):
         ("{jobs}:jobs:0:t?*", 1),
         ("{jobs}:scheduled", 2),
         ("{jobs}:failed", 1),
-        ("{jobs}:history", 1),
+        ("{jobs}:succeeded", 1),
         ("worker:*", 1),
         ("messages", 7),
         ("repeats", 1),
