@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
+from types import FunctionType
 from typing import Any, Literal, NamedTuple, overload
 
 from celery import Celery
@@ -66,6 +67,9 @@ def unique(
         def rebuild_index(account): ...
         ```
     """
+    # Not isinstance(), which would evaluate the proxy of a task, and so finalize its app.
+    if type(task) is FunctionType and task.__name__ == "<lambda>":
+        raise ImproperlyConfigured("unique takes its key by name, as in @unique(key=lambda ...)")
     if until not in ("start", "end"):
         raise invalid_setting("unique: until", until, "must be 'start' or 'end'")
     decorate: Callable[[Target], Target] = _declare("unique", UniqueDeclaration(until, key))

@@ -95,3 +95,8 @@ def test_settings_and_options_take_a_timedelta(app):
     assert get_max_backoff(export) == get_checkpoint_timeout(export) == 60
     assert get_time_slice(export, Settings()) == 60
     assert getattr(export.run, LIMITS_ATTRIBUTE)[0].duration_ms == 60_000
+
+
+def test_a_key_without_its_keyword_is_not_taken_for_the_task():
+    with pytest.raises(ImproperlyConfigured, match="key="):
+        unique(lambda account: account)

@@ -37,7 +37,7 @@ def find_later_steps(app: Celery, store: PartitionStore, jobs: Iterable[Job]) ->
 def find_workflow_id(
     app: Celery, store: PartitionStore, jobs: Iterable[Job], result_id: str
 ) -> str | None:
-    """Return the workflow of the first jobs that has a group or a later step with an id.
+    """Search the first *jobs* for a group or a later step with *result_id*, and return the id of its workflow.
 
     Such an id is what a producer gets when it publishes a group, a chain or a chord.
     """

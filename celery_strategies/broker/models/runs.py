@@ -133,7 +133,8 @@ class EarlierRuns(NamedTuple):
             # Thousands of jobs may retry for the same outage, so True stands for the same error as before.
             # The address in the repr of an object, such as a connection, would make each one differ.
             error = run.error and re.sub(r" at 0x[0-9a-f]+", "", run.error)
-            rows.append([*run[:-1], error and (error == previous_error or error)])
+            is_repeated = bool(error) and error == previous_error
+            rows.append([*run[:-1], True if is_repeated else error])
             previous_error = error
         text = json.dumps([self.first_sent_at, self.attempts, rows], separators=(",", ":"))
         return {EARLIER_RUNS_PROPERTY: text}
