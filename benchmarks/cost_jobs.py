@@ -65,7 +65,7 @@ else:
 
         assert celery_strategies.__file__.startswith(os.environ["PYTHONPATH"]), "wrong commit"
     if LIBRARY in ("fair", "recommended", "history"):
-        app.conf.strategies_fair_share = lambda publication: publication.argument("tenant")
+        app.conf.strategies_fair_share = lambda job: job.argument("tenant")
     if LIBRARY == "history":
         # Few enough that each job soon pushes out another.
         app.conf.strategies_keep_succeeded = 100

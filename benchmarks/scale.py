@@ -87,7 +87,7 @@ def reserve(store: Store, worker_id: str, slots: int) -> None:
 def create_busy_sidecar(url: str, slots: int, reports: ReportWriter) -> Sidecar:
     """Return the sidecar of a worker with three queues, whose slots all run a job."""
     name = uuid.uuid4().hex[:12]
-    info = WorkerInfo(name, os.getpid(), time.time(), stale_after=40, heartbeat_interval=10)
+    info = WorkerInfo(name, os.getpid(), time.time(), lease=40, heartbeat_interval=10)
     worker = WorkerConfig(name, info, ("job",), slots)
     context = SidecarContext(SidecarConfig(worker, [Connection(url)], None, 5), reports)
     for position, queue in enumerate(("jobs", "reports", "emails")):

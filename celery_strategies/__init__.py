@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery import Celery
 
+from celery_strategies.deduplication.declarations import debounce, unique
 from celery_strategies.errors import (
     CheckpointError,
     FairShareError,
@@ -29,9 +30,8 @@ from celery_strategies.publishing.batch import publish
 from celery_strategies.publishing.current import current_tenant, tenant
 from celery_strategies.publishing.limits import limit, limits_concurrency
 from celery_strategies.publishing.middleware import tenant_middleware
-from celery_strategies.publishing.tenant import NO_TENANT, Publication, Tenant
+from celery_strategies.publishing.tenant import NO_TENANT, OutgoingJob, Tenant
 from celery_strategies.settings.loader import DEFAULTS_KEY, RECOMMENDED
-from celery_strategies.unique.declarations import debounce, unique
 from celery_strategies.upstream import patches
 from celery_strategies.version import __version__
 
@@ -59,7 +59,7 @@ __all__ = (
     "JobState",
     "JobYielded",
     "LimitError",
-    "Publication",
+    "OutgoingJob",
     "StrategiesError",
     "StrategyConsumerMixin",
     "Tenant",
@@ -106,7 +106,7 @@ def setup(app: Celery, *, tenant: Callable[[Any], object] | str | bool | None = 
 
     Args:
         app: The Celery app.
-        tenant: Assigned to `strategies_fair_share`: a function that returns the tenant of a `Publication`, its import
+        tenant: Assigned to `strategies_fair_share`: a function that returns the tenant of an `OutgoingJob`, its import
             path, or False for an app without tenants. Omit it if `tenant()` blocks or headers name the tenants.
 
     Example:

@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 
 def get_lua_modules() -> tuple[ModuleType, ...]:
     """Return the modules whose ``TEMPLATES``, constants and enums the scripts can use. See ``broker/scripts.py``."""
+    from celery_strategies.deduplication import keys as unique_keys
     from celery_strategies.resumable import keys as resumable_keys
     from celery_strategies.resumable import models as resumable_models
     from celery_strategies.stats import keys as stats_keys
-    from celery_strategies.unique import keys as unique_keys
 
     return resumable_keys, resumable_models, stats_keys, unique_keys
 
@@ -39,7 +39,7 @@ def get_lua_modules() -> tuple[ModuleType, ...]:
 
 def preload() -> None:
     """Import what a worker needs later. By the time that it forks a child, a deploy may have replaced the files."""
-    import celery_strategies.unique.worker  # noqa: F401
+    import celery_strategies.deduplication.worker  # noqa: F401
 
     get_lua_modules()
 
@@ -53,8 +53,8 @@ def get_queue_ranks(app: Celery) -> dict[str, int]:
 
 def validate_tasks(app: Celery, settings: Settings) -> None:
     """Raise ImproperlyConfigured for an invalid option of a task."""
+    from celery_strategies.deduplication import declarations
     from celery_strategies.resumable import options
-    from celery_strategies.unique import declarations
 
     options.validate_tasks(app, settings)
     declarations.validate_tasks(app)
@@ -76,14 +76,14 @@ def prepare_task(task: Task) -> None:
 
 def prepare_stock_worker() -> None:
     """Prepare a worker that has no ``-P strategies``."""
-    from celery_strategies.unique import stock
+    from celery_strategies.deduplication import stock
 
     stock.prepare_stock_worker()
 
 
 def get_gates() -> tuple[Gate, ...]:
     """Return the gates that follow those in ``execution/admission.py``."""
-    from celery_strategies.unique.worker import claim_start
+    from celery_strategies.deduplication.worker import claim_start
 
     return (claim_start,)
 
@@ -93,8 +93,8 @@ def get_gates() -> tuple[Gate, ...]:
 
 def on_open(delivery: TaskDelivery) -> None:
     """Read a message that has been decoded."""
+    from celery_strategies.deduplication.worker import add_debounce_lock
     from celery_strategies.resumable.job import read_yield
-    from celery_strategies.unique.worker import add_debounce_lock
 
     read_yield(delivery)
     add_debounce_lock(delivery)

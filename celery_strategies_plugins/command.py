@@ -26,7 +26,7 @@ POOL_ALIAS = "strategies"
 SETTINGS = {
     *("strategy", "ranks", "priority_levels", "default_priority", "priority_across_queues"),
     *("pool", "polling_interval", "single_active_consumer", "stop_at_failure"),
-    *("consumer_priority", "partition", "max_deliveries", "stale_after", "heartbeat_interval"),
+    *("consumer_priority", "partition", "max_deliveries", "lease", "heartbeat_interval"),
     *("lost_job_grace", "unknown_task_grace", "time_slice", "fair_share", "fair_share_by"),
     *("fair_key_header", "fair_weight_header", "fair_concurrency_header", "event_fair_share"),
     *("limits", "group_mode", "group_key", "group_key_header", "strict", "sentinel_pause"),

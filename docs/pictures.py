@@ -128,7 +128,7 @@ def publish(app: Celery, stop: Event) -> None:
 def make_changes(app: Celery) -> None:
     """Do what an operator would."""
     control = Client(app, Actor("ann", "command"))
-    control.pause(queue="reports", tenant="stark", seconds=3600)
+    control.pause(queue="reports", tenant="stark", duration=3600)
     control.pause(task="shop.search.reindex")
     control.set_limit(queue="reports", tenant="hooli", to=1)
     control.set_weight(2, queue="reports", tenant="globex")

@@ -43,9 +43,9 @@ if "STOCK_CELERY" in os.environ:
     app.Task = build_task_class(app, redis, concurrencies, TOKENS_PER_SECOND)
     checkpointed, use_quota = iter, lambda function: function
 else:
-    from celery_strategies import Publication, Tenant, checkpointed, limit, setup
+    from celery_strategies import OutgoingJob, Tenant, checkpointed, limit, setup
 
-    def get_tenant(job: Publication) -> Tenant | None:
+    def get_tenant(job: OutgoingJob) -> Tenant | None:
         """Return the job's customer, with the weight and the limit of its plan."""
         customer = job.argument("customer")
         return Tenant(customer, *PLANS[CUSTOMERS[customer]]) if customer else None

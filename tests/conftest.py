@@ -48,8 +48,8 @@ SLOW_DIRECTORIES = {"cluster", "compatibility", "deploy", "faults", "neighbours"
 #: Collected only if named on the command line. Only the tox environments of that label have the neighbours' packages,
 #: and the random checker may fail without any change, so it is no gate.
 collect_ignore = ["neighbours", "checker/test_seeds.py"]
-#: Many tests wait for the end of a lease. A test gets the default with ``strategies_stale_after=None``.
-SHORT_LEASE = {"strategies_stale_after": 10}
+#: Many tests wait for the end of a lease. A test gets the default with ``strategies_lease=None``.
+SHORT_LEASE = {"strategies_lease": 10}
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -2,18 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 
-import celery_strategies
-from celery_strategies import features
 from celery_strategies.broker.scripts import PATHS, read_source
 from tests.support.waiting import wait_until
-
-
-def test_the_decorator_unique_is_not_hidden_by_the_package_of_that_name():
-    features.preload()
-    assert inspect.isfunction(celery_strategies.unique)
 
 
 def test_the_scripts_send_the_events_that_the_hooks_list_and_unique_jobs_handle():

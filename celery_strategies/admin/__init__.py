@@ -26,7 +26,7 @@ from celery_strategies.broker.models import Backlog, Retention, RunOutcome
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
 from celery_strategies.broker.operations.limits import Limit
-from celery_strategies.broker.operations.workers import Worker
+from celery_strategies.broker.operations.workers import RegisteredWorker
 from celery_strategies.checks import Finding
 from celery_strategies.simulation.strategy import simulate_strategy
 from celery_strategies.stats.buckets import RESOLUTIONS
@@ -64,6 +64,7 @@ __all__ = [
     "Limit",
     "OperationResult",
     "Reason",
+    "RegisteredWorker",
     "RemovalResult",
     "Retention",
     "RollbackResult",
@@ -74,7 +75,6 @@ __all__ = [
     "Usage",
     "UsageByTenant",
     "UsageCounters",
-    "Worker",
     "check_jobs",
     "run_checks",
     "shorten_name",

@@ -60,7 +60,7 @@ from celery_strategies.admin.models import (
 )
 from celery_strategies.admin.removal import RemovalResult, remove_data
 from celery_strategies.admin.repair import repair_store
-from celery_strategies.admin.rollback import RollbackResult, roll_back
+from celery_strategies.admin.rollback import RollbackResult, rollback
 from celery_strategies.admin.snapshot import (
     FINISHED_STATES,
     UNFINISHED_STATES,
@@ -153,7 +153,7 @@ class Client:
         client = Client(app)
 
         if client.get_backlog("exports", tenant="acme").total > 1000:
-            client.pause(queue="exports", tenant="acme", seconds=600)
+            client.pause(queue="exports", tenant="acme", duration=600)
         ```
     """
 
@@ -744,7 +744,7 @@ class Client:
         queue: str | EllipsisType = ...,
         tenant: Name | EllipsisType = ...,
         task: str | EllipsisType = ...,
-        seconds: float | timedelta | None = None,
+        duration: float | timedelta | None = None,
     ) -> Change:
         """Stop starting the jobs of a target. Running jobs continue, except the resumable ones of a paused tenant.
 
@@ -752,16 +752,16 @@ class Client:
             queue: Pause this queue, or with `tenant` only that tenant's jobs in it.
             tenant: Pause this tenant. Its pause in all queues is independent of those in single queues.
             task: Pause the task with this name, in all queues.
-            seconds: When to resume automatically. By default, never.
+            duration: The time after which the pause ends by itself. By default, it lasts until `resume`.
         """
         target = Target.parse(_get_given(queue=queue, tenant=tenant, task=task))
-        until_ms = queries.get_pause_end(self.store, to_seconds(seconds))
+        until_ms = queries.get_pause_end(self.store, to_seconds(duration))
         self.store.partitions.record()  # For resume(), in case the mapping changes.
         stores = find_stores(self.app, self.store, target)
         reject_wildcard(stores, target)
         for store in stores:
             store.pause(target.pause_id, until_ms)
-        self._audit("pause", **target._asdict(), seconds=to_seconds(seconds))
+        self._audit("pause", **target._asdict(), seconds=to_seconds(duration))
         return Change(
             f"{target.describe()} is {format_pause(until_ms / 1000)}", check_tenant(stores, target)
         )
@@ -906,7 +906,7 @@ class Client:
         self._audit("set retention", **retention._asdict())
 
     @_connected
-    def roll_back(self, *queues: str) -> RollbackResult:
+    def rollback(self, *queues: str) -> RollbackResult:
         """Move jobs back to Kombu's lists, where stock workers find them, and return what was moved and what is left.
 
         The jobs of dead workers are recovered first. Workers that are stopping finish their jobs, and put back those
@@ -922,7 +922,7 @@ class Client:
             StrategiesError: A worker with `-P strategies` consumes one of the queues, and would undo the rollback. Or
                 a queue is not in the default partition of a cluster.
         """
-        return roll_back(self.app, self.store, self.actor, queues)
+        return rollback(self.app, self.store, self.actor, queues)
 
     @_connected
     def remove_data(self, *, dry_run: bool = False) -> RemovalResult:
@@ -935,7 +935,7 @@ class Client:
             dry_run: Only check and count.
 
         Raises:
-            StrategiesError: A worker with `-P strategies` is registered, or a job needs `roll_back` first.
+            StrategiesError: A worker with `-P strategies` is registered, or a job needs `rollback` first.
         """
         return remove_data(self.app, self.store, dry_run=dry_run)
 

@@ -39,7 +39,13 @@ from celery_strategies.broker.operations.limits import (
     get_overrides,
 )
 from celery_strategies.broker.operations.queries import JobList, StoredQueue
-from celery_strategies.broker.operations.workers import RunningJob, Worker, count_slots, get_workers
+from celery_strategies.broker.operations.workers import (
+    RegisteredWorker,
+    RunningJob,
+    count_slots,
+    get_workers,
+)
+from celery_strategies.deduplication.store import count_keys
 from celery_strategies.errors import truncate_line
 from celery_strategies.partitions import PartitionStore
 from celery_strategies.publishing.limits import find_declared_rule
@@ -48,7 +54,6 @@ from celery_strategies.settings import LimitRule, read_settings
 from celery_strategies.settings.models import DEFAULT_PARTITION
 from celery_strategies.stats.models import DEFAULT_PERIOD, Stats, UsageByTenant, shorten_name
 from celery_strategies.stats.store import get_usage
-from celery_strategies.unique.store import count_keys
 
 #: A database with more keys, such as results, is scanned for queues only on request.
 MAX_SCANNED_KEYS = 100_000
@@ -192,7 +197,7 @@ def get_own_priorities(app: Celery, store: PartitionStore, queue: str) -> tuple[
 
 
 def _build_tasks(
-    workers: Iterable[Worker], queues: Collection[Queue], limits: Mapping[LimitId, Limit]
+    workers: Iterable[RegisteredWorker], queues: Collection[Queue], limits: Mapping[LimitId, Limit]
 ) -> dict[str, Task]:
     """Return the tasks that have run or are paused, and those that workers know apart from Celery's own."""
     known = frozenset[str]().union(*{worker.task_names for worker in workers})

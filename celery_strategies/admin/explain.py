@@ -32,7 +32,7 @@ from celery_strategies.broker.constants import LOCK_TTL_MS, MIN_RUNNING_FOR_EXEM
 from celery_strategies.broker.models import DeliveryTag, LimitId
 from celery_strategies.broker.models.messages import parse_time
 from celery_strategies.broker.operations.queries import JobList, get_demand, get_exempt_tag
-from celery_strategies.broker.operations.workers import RunningJob, Worker
+from celery_strategies.broker.operations.workers import RegisteredWorker, RunningJob
 from celery_strategies.errors import StrategiesError
 from celery_strategies.partitions import PartitionStore
 from celery_strategies.simulation.fair_share import is_passed_over, select_first
@@ -208,11 +208,12 @@ def _describe_progress(job: Job, now: float) -> str:
 
 def _describe_key(job: Job) -> str:
     """Return a sentence about the key that a job holds, or an empty string."""
-    if job.unique is None:
+    if job.unique_mode is None:
         return ""
-    if job.unique == "debounce":
+    if job.unique_mode == "debounce":
         return f". It is debounced, and has the arguments of the last of {format_count(job.merged_calls + 1, 'call')}"
-    return f". It is unique until its {job.unique}, and has suppressed {format_count(job.merged_calls, 'duplicate')}"
+    duplicates = format_count(job.merged_calls, "duplicate")
+    return f". It is unique until its {job.unique_mode}, and has suppressed {duplicates}"
 
 
 def _describe_reservation(
@@ -308,7 +309,7 @@ class _Explainer:
             if count := self._count_jobs_above(queue, self.job_list.priority):
                 yield f"{name} has {format_count(count, 'higher-priority job')}"
 
-    def _is_preferred(self, worker: Worker, rival: Queue) -> bool:
+    def _is_preferred(self, worker: RegisteredWorker, rival: Queue) -> bool:
         """Return whether a worker's strategy tries another queue before the job's, whichever had the last turn.
 
         A custom strategy runs only in the worker, so nothing is known about its order.
@@ -329,7 +330,7 @@ class _Explainer:
                 return False
         return True
 
-    def _count_busy(self, worker: Worker, queue: Queue) -> int:
+    def _count_busy(self, worker: RegisteredWorker, queue: Queue) -> int:
         """Return how busy a worker takes a queue to be, once it has passed over that of the job."""
         if queue.name != self.queue.name:
             return len(queue.running_jobs)
@@ -350,7 +351,7 @@ class _Explainer:
         tenants = [self.queue.tenants[each.tenant] for each in turns if each.priority == priority]
         return select_first(tenants).name
 
-    def _get_rivals(self, worker: Worker) -> list[Queue]:
+    def _get_rivals(self, worker: RegisteredWorker) -> list[Queue]:
         """Return the queues from which a worker could fetch a job now."""
         return [
             queue

@@ -16,7 +16,7 @@ from typing import Any
 from celery_strategies.admin.snapshot import FINISHED_STATES, HISTORY_STATES, JobState
 from celery_strategies.broker.models.ids import parse_name
 from celery_strategies.broker.operations.browse import StoredJob
-from celery_strategies.unique.models import UniqueMode
+from celery_strategies.deduplication.models import UniqueMode
 from celery_strategies.utils import to_seconds
 
 #: Celery ends a value with three dots where it has left out the rest of a text or of a collection.
@@ -97,7 +97,7 @@ class Job:
         is_revoked: Whether the job is cancelled or revoked, but still there: it runs, had failed before, or no worker
             has seen it yet. It will not start again.
         is_superseded: Whether the job has failed, and a later one with the same id, task and tenant has succeeded.
-        unique: `"start"`, `"end"` or `"debounce"` while the job holds a unique key, else None.
+        unique_mode: `"start"`, `"end"` or `"debounce"` while the job holds a unique key, else None.
         merged_calls: How many later calls were merged into the job.
         partition: On a cluster, the partition that has the job.
         last_error: For a retry, the exception that has caused it, such as `"Timeout: no reply"`. Only workers with
@@ -137,7 +137,7 @@ class Job:
     cancelled_by: str | None = None
     is_revoked: bool = False
     is_superseded: bool = False
-    unique: UniqueMode | None = None
+    unique_mode: UniqueMode | None = None
     merged_calls: int = 0
     partition: str | None = None
     last_error: str | None = None

@@ -35,7 +35,7 @@ CLAIM_MS = 60_000
 
 @dataclass(frozen=True)
 class RollbackResult:
-    """What `Client.roll_back` has done, and what it has left in Redis.
+    """What `Client.rollback` has done, and what it has left in Redis.
 
     Attributes:
         moved: The number of jobs that were moved to Kombu's lists, by queue.
@@ -60,10 +60,10 @@ class RollbackResult:
     running: Mapping[str, int]
 
 
-def roll_back(
+def rollback(
     app: Celery, store: PartitionStore, actor: audit.Actor, queues: Sequence[str]
 ) -> RollbackResult:
-    """Do the work of ``Client.roll_back``."""
+    """Do the work of ``Client.rollback``."""
     await_heartbeats(store)
     snapshot = collect_snapshot(app, store, thorough=True)
     moved = dict.fromkeys(
@@ -73,7 +73,7 @@ def roll_back(
         validate_rollback(snapshot, queue)
     lost, recovered_queues = recover_dead_workers(store, snapshot, moved)
     for queue in moved:
-        moved[queue], is_complete = roll_back_queue(store, snapshot, queue)
+        moved[queue], is_complete = rollback_queue(store, snapshot, queue)
         audit.add_entry(store, actor, "rollback", {"queue": queue, "changed": moved[queue]})
         if not is_complete:
             raise StrategiesError(f"a worker has just started to consume {queue}: stop it first")
@@ -208,7 +208,7 @@ def recover_dead_workers(
     return failed, recovered_queues
 
 
-def roll_back_queue(store: PartitionStore, snapshot: Snapshot, queue: str) -> tuple[int, bool]:
+def rollback_queue(store: PartitionStore, snapshot: Snapshot, queue: str) -> tuple[int, bool]:
     """Move a queue's jobs to Kombu's lists. Return their number, and False if a new worker has interrupted that."""
     old = snapshot.queues[queue].options
     # Without tenants and limits, nothing holds a job back, or takes it out of Kombu's list.

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from celery_strategies.broker.models import LimitId, QueueOptions, Retention
 from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.queries import JobList
-from celery_strategies.broker.operations.workers import RunningJob, Worker
+from celery_strategies.broker.operations.workers import RegisteredWorker, RunningJob
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.stats.models import Stats, Usage, UsageByTenant, UsageCounters
 
@@ -247,9 +247,9 @@ class Queue:
     tenants: dict[str | None, TenantState]
     running_jobs: list[RunningJob]
     #: The live workers with the highest consumer priority. A stopping worker fetches nothing, and is left out.
-    consumers: list[Worker]
+    consumers: list[RegisteredWorker]
     #: The live workers with a lower consumer priority.
-    standby: list[Worker]
+    standby: list[RegisteredWorker]
     #: The name of the worker that holds the single active consumer lock.
     lock_holder: str | None
     limit: Limit
@@ -341,7 +341,7 @@ class Partition:
     unreported: dict[str, int] = field(default_factory=dict)
 
     @property
-    def workers(self) -> list[Worker]:
+    def workers(self) -> list[RegisteredWorker]:
         """The live workers."""
         return [each for each in self.snapshot.workers if each.is_alive] if self.snapshot else []
 
@@ -372,7 +372,7 @@ class Snapshot:
     """
 
     now: float
-    workers: list[Worker]
+    workers: list[RegisteredWorker]
     queues: dict[str, Queue]
     #: The task limits that have running or throttled jobs, an override or a pause.
     task_limits: dict[LimitId, Limit]
@@ -413,7 +413,7 @@ class Snapshot:
         incomplete = {name for each in unreachable for name in each.queues}
         return [queue for queue in self.queues.values() if queue.name not in incomplete]
 
-    def get_partition_name(self, worker: Worker) -> str:
+    def get_partition_name(self, worker: RegisteredWorker) -> str:
         """Return the key in ``parts`` of the partition that a worker serves.
 
         Args:

@@ -90,7 +90,7 @@ def check_resumed(
         elif target.task and target.task in app.tasks:
             names = get_limit_names(app.tasks[target.task], read_settings(app.conf)[0].limits)
             notes.update(
-                f"its limit is still backing off: `{build_command('limit', task=limit.id.name)} --reset` ends that"
+                f"its limit is still backing off: `{build_command('set-limit', task=limit.id.name)} --reset` ends that"
                 for limit in get_limits(store, list(map(LimitId.for_task, names)), now).values()
                 if limit.backoff_until
             )

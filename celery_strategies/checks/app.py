@@ -32,7 +32,7 @@ INEFFECTIVE_SETTINGS = {
 }
 INEFFECTIVE_TRANSPORT_OPTIONS = {
     "visibility_timeout": (
-        "a worker keeps its jobs while it renews its lease, see strategies_stale_after. The option still applies "
+        "a worker keeps its jobs while it renews its lease, see strategies_lease. The option still applies "
         "to the jobs of stock workers"
     ),
     "queue_order_strategy": "strategies_strategy decides the order of queues",

@@ -13,14 +13,26 @@ from celery_strategies.errors import StrategiesError, suggest_name
 
 #: Subcommand name -> the module of this package that defines it.
 COMMANDS = {
-    **dict.fromkeys(("status", "tasks"), "inspect"),
+    "status": "inspect",
+    "tasks": "inspect",
     "tenants": "tenants",
-    **dict.fromkeys(("limits", "audit-log"), "inspect"),
-    **dict.fromkeys(("explain", "jobs"), "jobs"),
-    **dict.fromkeys(("pause", "resume", "weight", "limit", "retention", "rollback"), "control"),
+    "limits": "inspect",
+    "audit-log": "inspect",
+    "explain": "jobs",
+    "jobs": "jobs",
+    "pause": "control",
+    "resume": "control",
+    "set-weight": "control",
+    "set-limit": "control",
+    "retention": "control",
+    "rollback": "control",
     "remove-data": "control",
-    **dict.fromkeys(("doctor", "repair", "record", "simulate"), "diagnostics"),
-    **dict.fromkeys(("exporter", "web"), "servers"),
+    "doctor": "diagnostics",
+    "repair": "diagnostics",
+    "record": "diagnostics",
+    "simulate": "diagnostics",
+    "exporter": "servers",
+    "web": "servers",
 }
 
 

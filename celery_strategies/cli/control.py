@@ -19,8 +19,8 @@ from celery_strategies.cli.options import (
     pass_client,
     queue_option,
     reset_option,
+    single_option,
     target_options,
-    tenant_option,
 )
 from celery_strategies.cli.output import print_json, print_line, show_progress
 
@@ -50,7 +50,7 @@ def _convert_burst(text: str) -> int | str:
 @click.command(epilog=format_example("pause --queue reports --tenant acme --for 10m"))
 @target_options
 @click.option(
-    "--for", "seconds", type=Duration(), help="Resume automatically after 30s, 10m, 2h, 1d, etc."
+    "--for", "duration", type=Duration(), help="Resume automatically after 30s, 10m, 2h, 1d, etc."
 )
 @pass_client
 def pause(client: Client, **options: Any) -> None:
@@ -66,22 +66,24 @@ def resume(client: Client, **target: str) -> None:
     _print_change(client.resume(**target))
 
 
-@click.command(epilog=format_example("weight --queue reports --tenant acme --to 3"))
-@queue_option
-@tenant_option
+@click.command(epilog=format_example("set-weight --queue reports --tenant acme --to 3"))
+@single_option(
+    "-Q", "--queue", metavar="NAME", required=True, help="The queue in which the weight applies."
+)
+@single_option("--tenant", metavar="NAME", required=True, help="The tenant.")
 @click.option("--to", type=float, metavar="WEIGHT", help="3 is three times the share of 1.")
 @reset_option
 @pass_client
-def weight(client: Client, reset: bool, to: float | None = None, **target: str) -> None:
+def set_weight(
+    client: Client, queue: str, tenant: str, reset: bool, to: float | None = None
+) -> None:
     """Override the fair-share weight of a tenant in a queue."""
     if reset != (to is None):
         raise click.UsageError("specify either a weight or --reset")
-    if target.keys() != {"queue", "tenant"}:
-        raise ValueError("only a tenant has a weight: specify the tenant and its queue")
-    _print_change(client.set_weight(to, **target))
+    _print_change(client.set_weight(to, queue=queue, tenant=tenant))
 
 
-@click.command(epilog=format_example("limit --tenant acme --to 5"))
+@click.command(epilog=format_example("set-limit --tenant acme --to 5"))
 @target_options
 @click.option(
     "--to",
@@ -95,7 +97,7 @@ def weight(client: Client, reset: bool, to: float | None = None, **target: str) 
 )
 @reset_option
 @pass_client
-def limit(client: Client, reset: bool, **options: Any) -> None:
+def set_limit(client: Client, reset: bool, **options: Any) -> None:
     """Override the limit of a queue, of a tenant in one queue or in all, or of a task.
 
     Only the parts that you name change. The value 'unlimited' lifts --to or --rate, and 'default' returns one part to
@@ -117,7 +119,7 @@ def rollback(client: Client, queue: str | None = None) -> None:
     First tell the workers that consume them with -P strategies to stop. They may still be finishing their jobs.
     """
     with show_progress("Moving jobs"):
-        result = client.roll_back() if queue is None else client.roll_back(queue)
+        result = client.rollback() if queue is None else client.rollback(queue)
     for line in _describe_rollback(result):
         print_line(line)
     if result.unreported:

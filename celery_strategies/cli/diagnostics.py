@@ -21,6 +21,7 @@ from celery_strategies.admin.formatting import (
 from celery_strategies.admin.recording import record_jobs
 from celery_strategies.cli.options import (
     CLIContext,
+    Duration,
     format_example,
     json_option,
     max_rows_option,
@@ -73,13 +74,11 @@ def repair(client: Client) -> None:
         click.echo("Nothing to repair.")
 
 
-@click.command(epilog=format_example("record jobs.csv --seconds 3600"))
+@click.command(epilog=format_example("record jobs.csv --for 1h"))
 @click.argument("file", type=click.File("w", encoding="utf-8"))
-@click.option(
-    "--seconds", type=click.FloatRange(min=0), default=math.inf, help="Stop after this time."
-)
+@click.option("--for", "duration", type=Duration(), help="Stop after 30s, 10m, 2h, 1d, etc.")
 @click.pass_obj
-def record(context: CLIContext, file: TextIO, seconds: float) -> None:
+def record(context: CLIContext, file: TextIO, duration: float | None) -> None:
     """Write the jobs that stock workers finish to FILE for simulate, until Ctrl-C.
 
     Producers and workers must call celery_strategies.setup(). The file has times, tenants and queues, but no arguments.
@@ -87,7 +86,7 @@ def record(context: CLIContext, file: TextIO, seconds: float) -> None:
     counts = Counter[str | None]()
     click.echo("Recording. Press Ctrl-C to stop.", err=True)
     with suppress(KeyboardInterrupt):
-        counts.update(record_jobs(context.app, file, seconds))
+        counts.update(record_jobs(context.app, file, math.inf if duration is None else duration))
     if not counts:
         raise StrategiesError(
             "No job was recorded. Were the stock workers restarted after adding setup()?"

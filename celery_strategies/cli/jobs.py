@@ -283,12 +283,12 @@ def _print_job(job: Job, explanation: Explanation) -> None:
             print_line(line)
 
 
-@jobs.command(epilog=format_example("jobs errors --queue reports"))
+@jobs.command(epilog=format_example("jobs failures --queue reports"))
 @selector_options
 @max_rows_option
 @json_option
 @pass_client
-def errors(client: Client, max_rows: int, as_json: bool, **conditions: Any) -> None:
+def failures(client: Client, max_rows: int, as_json: bool, **conditions: Any) -> None:
     """Count the failed jobs by exception and task."""
     with show_progress("Reading the failed jobs"):
         groups = client.group_failures(JobSelector(**conditions))

@@ -94,7 +94,7 @@ class WorkerContext(SlotContext):
             strategy=get_strategy_name(settings.strategy),
             priority_across_queues=settings.priority_across_queues,
             consumer_priority=settings.consumer_priority,
-            stale_after=settings.stale_after,
+            lease=settings.lease,
             short_lease=settings.short_lease,
             lost_job_grace=settings.lost_job_grace,
             heartbeat_interval=settings.heartbeat_interval,

@@ -29,10 +29,10 @@ from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.broker.models import (
     CancelledJob,
     Disposal,
-    Failure,
+    ExceptionDetails,
     FailureCause,
+    PendingReport,
     QueueSpec,
-    RaisedError,
     RequeueReason,
     Reservation,
     is_broadcast_queue,
@@ -83,7 +83,7 @@ class KombuDelivery(Delivery):
         except Exception as error:
             if self.is_acked:
                 self._stop_sequence(
-                    RaisedError(
+                    ExceptionDetails(
                         type(error).__name__, truncate_line(repr(error)), traceback.format_exc()
                     )
                 )
@@ -104,11 +104,11 @@ class KombuDelivery(Delivery):
         if (
             requeue
             or self.reject_as
-            or not self._stop_sequence(RaisedError("Reject", "rejected by the consumer", ""))
+            or not self._stop_sequence(ExceptionDetails("Reject", "rejected by the consumer", ""))
         ):
             super().reject(requeue)
 
-    def _stop_sequence(self, error: RaisedError) -> bool:
+    def _stop_sequence(self, error: ExceptionDetails) -> bool:
         """Keep the message as failed if its ordered sequence stops at a failure, and return whether it does."""
         reservation = self.reservation
         if (
@@ -289,7 +289,7 @@ class StrategyConsumerMixin(ConsumerMixin):
     def _apply_command(self, command: ControlCommand) -> None:
         """Apply a command from the main process, on behalf of all slots of this process."""
 
-    def _report_job(self, job: Failure | CancelledJob) -> Disposal:
+    def _report_job(self, job: PendingReport | CancelledJob) -> Disposal:
         """Tell a job's callers how it has ended, if this kind of job has any. Return what becomes of the record."""
         return Disposal.KEEP
 

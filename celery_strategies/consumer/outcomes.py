@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 from celery_strategies.broker.models import (
     DeliveryTag,
+    ExceptionDetails,
     FailureCause,
     LimitId,
     Placement,
-    RaisedError,
     RecordState,
     RequeueReason,
 )
@@ -113,7 +113,7 @@ class BackedOff(Outcome):
 class Failed(Outcome):
     """The job has run, and Celery has recorded its failure. The message is kept, so that it can be retried."""
 
-    error: RaisedError
+    error: ExceptionDetails
     #: If False, the job is kept only to stop its ordered sequence, and cannot be retried.
     with_arguments: bool = True
 

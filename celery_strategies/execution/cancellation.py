@@ -11,7 +11,7 @@ from celery.backends.redis import RedisBackend
 from celery.events.dispatcher import EventDispatcher
 from celery.exceptions import ChordError, TaskRevokedError
 
-from celery_strategies.broker.models import CancelledJob, CancelReason, Disposal, Failure
+from celery_strategies.broker.models import CancelledJob, CancelReason, Disposal, PendingReport
 from celery_strategies.execution.failures import read_request, report_failure
 from celery_strategies.upstream.app import stores_results
 
@@ -127,12 +127,12 @@ def report_cancellation(
 
 def report_job(
     app: Celery,
-    job: Failure | CancelledJob,
+    job: PendingReport | CancelledJob,
     dispatcher: EventDispatcher | None,
     hostname: str | None = None,
 ) -> Disposal:
     """Report a job that ``Store.claim_report`` has returned, and return what becomes of its record."""
-    if isinstance(job, Failure):
+    if isinstance(job, PendingReport):
         return report_failure(app, job, dispatcher)
     report_cancellation(app, job, dispatcher, hostname)
     return Disposal.DELETE

@@ -24,9 +24,9 @@ from kombu.utils.encoding import safe_repr, safe_str
 from celery_strategies.broker.constants import OPERATOR_RETRIES_PROPERTY
 from celery_strategies.broker.models import (
     Disposal,
-    Failure,
+    ExceptionDetails,
     FailureCause,
-    RaisedError,
+    PendingReport,
     decode_envelope,
 )
 from celery_strategies.consumer.delivery import build_message
@@ -82,7 +82,9 @@ def drop_tracebacks(*errors: BaseException | None) -> None:
                 pending += error.exceptions
 
 
-def describe_failure(info: ExceptionInfo, original: BaseException | None = None) -> RaisedError:
+def describe_failure(
+    info: ExceptionInfo, original: BaseException | None = None
+) -> ExceptionDetails:
     """Return the name, message and traceback with which a failed job is kept. Long texts lose their middle.
 
     *original* is the exception that the task has raised, if known.
@@ -94,7 +96,7 @@ def describe_failure(info: ExceptionInfo, original: BaseException | None = None)
     if isinstance(error, UnpickleableExceptionWrapper):
         name, message = str(error.exc_cls_name), ", ".join(map(safe_str, error.exc_args or ()))
     traceback = _shorten(info.traceback or "", MAX_TRACEBACK_LENGTH)
-    return RaisedError(name, _shorten(message, MAX_REASON_LENGTH), traceback)
+    return ExceptionDetails(name, _shorten(message, MAX_REASON_LENGTH), traceback)
 
 
 def _shorten(text: str, max_length: int) -> str:
@@ -173,7 +175,7 @@ def find_task_names(payload: object) -> Iterator[str]:
 
 
 def report_failure(
-    app: Celery, failure: Failure, event_dispatcher: EventDispatcher | None
+    app: Celery, failure: PendingReport, event_dispatcher: EventDispatcher | None
 ) -> Disposal:
     """Tell a job's callers that it has failed, and return what becomes of the record.
 
@@ -237,7 +239,7 @@ def report_failure(
 
 
 def _find_result_owner(
-    backend: Any, task_id: str, failure: Failure
+    backend: Any, task_id: str, failure: PendingReport
 ) -> Literal["this job", "earlier job"] | None:
     """Return whose result is stored, since a task id may be reused. Return None if its time does not show that."""
     done_at = maybe_iso8601(backend.get_task_meta(task_id).get("date_done"))
@@ -252,7 +254,7 @@ def _find_result_owner(
     return "earlier job" if done_at.timestamp() < failure.fetched_at - tolerance else None
 
 
-def _build_exception(failure: Failure, task_name: str) -> Exception:
+def _build_exception(failure: PendingReport, task_name: str) -> Exception:
     """Return the exception that the job's result and errbacks get."""
     match failure.cause:
         case FailureCause.WORKER_LOST:

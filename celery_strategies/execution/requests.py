@@ -18,7 +18,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import Envelope, RaisedError
+from celery_strategies.broker.models import Envelope, ExceptionDetails
 from celery_strategies.consumer.delivery import build_message
 from celery_strategies.upstream import worker as upstream
 
@@ -92,7 +92,7 @@ class DetachedJob:
         #: Whether Celery has rejected the message and asked for its redelivery.
         self.should_requeue = False
         #: Why Celery has recorded the job as failed, if it has.
-        self.failure: RaisedError | None = None
+        self.failure: ExceptionDetails | None = None
         message = build_message(envelope, self)
         message.accept = prepare_accept_content(app.conf.accept_content)
         body, headers, decoded, utc = to_protocol_2(message)

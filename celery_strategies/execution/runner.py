@@ -40,8 +40,8 @@ from celery_strategies.broker.constants import SENT_AT_HEADER
 from celery_strategies.broker.models import (
     CancelledJob,
     Disposal,
-    Failure,
     FailureCause,
+    PendingReport,
     Placement,
     RecordState,
     Reservation,
@@ -157,7 +157,7 @@ class TaskConsumer(StrategyConsumerMixin):
     def _apply_command(self, command: ControlCommand) -> None:
         self.runner.apply(command)
 
-    def _report_job(self, job: Failure | CancelledJob) -> Disposal:
+    def _report_job(self, job: PendingReport | CancelledJob) -> Disposal:
         return report_job(self.runner.app, job, self.runner.event_dispatcher, self.runner.hostname)
 
     def _on_slot_idle(self) -> None:

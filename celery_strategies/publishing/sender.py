@@ -27,7 +27,7 @@ from celery_strategies.publishing.errbacks import (
 from celery_strategies.publishing.tenant import (
     NO_TENANT,
     PARTITION_KEY_PROPERTY,
-    Publication,
+    OutgoingJob,
     get_header_specs,
     resolve_headers,
 )
@@ -172,7 +172,7 @@ class StrategiesSender:
         else:
             fields, (args, kwargs, embed) = message.headers, message.body
         explicit = options.get("headers") or {}
-        publication = Publication(
+        job = OutgoingJob(
             task=name,
             id=fields["id"],
             args=args,
@@ -186,7 +186,7 @@ class StrategiesSender:
         parent = options.pop(PARENT_OPTION, None)
         for spec in self._header_specs:
             resolved, is_from_block = resolve_headers(
-                spec, publication, self._settings, is_retry=is_retry, parent=parent
+                spec, job, self._settings, is_retry=is_retry, parent=parent
             )
             if is_from_block:
                 later = spec.mark_inherited(resolved) or {spec.name_header: None}

@@ -72,8 +72,8 @@ class Tenant(NamedTuple):
 
     Example:
         ```python
-        def get_tenant(publication):
-            customer = get_customer(publication.argument("customer_id"))
+        def get_tenant(job):
+            customer = get_customer(job.argument("customer_id"))
             return Tenant(customer.id, concurrency=customer.plan.max_jobs)
         ```
     """
@@ -84,7 +84,7 @@ class Tenant(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Publication:
+class OutgoingJob:
     """A job that is about to be published.
 
     The callables in ``strategies_fair_share`` and ``strategies_group_key`` receive this object.
@@ -101,8 +101,8 @@ class Publication:
 
     Example:
         ```python
-        def get_tenant(publication):
-            return publication.argument("customer")
+        def get_tenant(job):
+            return job.argument("customer")
         ```
     """
 
@@ -150,7 +150,7 @@ class HeaderSpec(NamedTuple):
 
     kind: Literal["tenant", "group"]
     setting: str
-    resolver: Callable[[Publication], object] | None
+    resolver: Callable[[OutgoingJob], object] | None
     name_header: str
     weight_header: str | None = None
     concurrency_header: str | None = None
@@ -204,7 +204,7 @@ def get_header_specs(settings: Settings) -> list[HeaderSpec]:
 
 def resolve_headers(
     spec: HeaderSpec,
-    publication: Publication,
+    job: OutgoingJob,
     settings: Settings,
     *,
     is_retry: bool,
@@ -214,7 +214,7 @@ def resolve_headers(
 
     Args:
         spec: The headers to determine.
-        publication: The job.
+        job: The job.
         settings: The producer's settings.
         is_retry: Whether the job is a retry, for which the resolver is not called again.
         parent: Headers to inherit in place of those of the running job, if they include the name.
@@ -229,19 +229,19 @@ def resolve_headers(
     mark: Headers = {}
     if not is_retry:
         try:
-            own = get_own_headers(spec, publication, settings)
+            own = get_own_headers(spec, job, settings)
         except Exception as error:
             omitted = "group, so it may run out of order" if spec.kind == "group" else spec.kind
             log_unless_strict(settings, omitted, error)
             mark = {UNRESOLVED_HEADER: True}
-    elif spec.name_header in publication.headers:
-        own = Resolution(spec.select_headers(publication.headers))
+    elif spec.name_header in job.headers:
+        own = Resolution(spec.select_headers(job.headers))
     if own is not None:
         return own
     if parent is None or spec.name_header not in parent:
         parent = get_parent_headers(spec)
     inherited = spec.select_inherited(parent) | mark
-    if spec.concurrency_header in publication.headers:
+    if spec.concurrency_header in job.headers:
         # The job has a limit of its own, so that limit is not out of date.
         return Resolution(inherited)
     return Resolution(spec.mark_inherited(inherited))
@@ -280,11 +280,9 @@ def call_resolver(
         _active_resolvers.reset(token)
 
 
-def get_own_headers(
-    spec: HeaderSpec, publication: Publication, settings: Settings
-) -> Resolution | None:
+def get_own_headers(spec: HeaderSpec, job: OutgoingJob, settings: Settings) -> Resolution | None:
     """Return validated headers from the caller, a block or the resolver, or None if none of them sets a name."""
-    explicit, subject = publication.headers, f"task {publication.task}"
+    explicit, subject = job.headers, f"task {job.task}"
     is_explicit = spec.name_header in explicit
     value, source = get_block_value() if spec.kind == "tenant" and not is_explicit else (None, "")
     is_from_block = value is not None
@@ -294,7 +292,7 @@ def get_own_headers(
     elif spec.resolver is not None and not is_from_block:
         source = f"{spec.setting} returned"
         resolve = partial(call_resolver, spec.setting, spec.resolver, subject=subject)
-        values = {parse_tenant_name(each): each for each in map(resolve, _iter_calls(publication))}
+        values = {parse_tenant_name(each): each for each in map(resolve, _iter_calls(job))}
         value = NO_TENANT if len(values) > 1 else next(iter(values.values()), None)
 
     def describe(error: ValueError) -> FairShareError:
@@ -323,7 +321,7 @@ def get_own_headers(
     return Resolution(headers, is_from_block)
 
 
-def _iter_calls(job: Publication) -> Iterator[Publication]:
+def _iter_calls(job: OutgoingJob) -> Iterator[OutgoingJob]:
     """Yield the calls of the app's tasks that a job stands for. A resolver knows nothing of Celery's own tasks."""
     if job.task in ("celery.map", "celery.starmap", "celery.chunks"):
         for item in job.argument("it"):
@@ -337,10 +335,10 @@ def _iter_calls(job: Publication) -> Iterator[Publication]:
 
 def describe_signature(
     app: Celery, signature: Mapping[str, Any], args: Sequence[object]
-) -> Publication:
+) -> OutgoingJob:
     """Return the job that a signature will be if it is called with *args*. It is not routed yet."""
     options = signature.get("options") or {}
-    return Publication(
+    return OutgoingJob(
         task=signature["task"],
         id=options.get("task_id", ""),
         args=(*(() if signature.get("immutable") else args), *signature.get("args", ())),

@@ -100,7 +100,7 @@ def read_settings(
         del values[name]
         errors.append(error)
     shortest_lease = HEARTBEATS_PER_LEASE * values.get("heartbeat_interval", 0)
-    values["short_lease"] = values.get("stale_after", max(Settings.short_lease, shortest_lease))
+    values["short_lease"] = values.get("lease", max(Settings.short_lease, shortest_lease))
     return Settings(**values), errors
 
 
@@ -220,8 +220,8 @@ def _find_conflicts(
             requirement = f"must be below the lowest number of priority levels, which is {fewest}"
             yield conflict("default_priority", requirement)
 
-    if HEARTBEATS_PER_LEASE * settings.heartbeat_interval > settings.stale_after:
-        lease = f"{keys.get('stale_after', 'strategies_stale_after')} ({settings.stale_after:g})"
+    if HEARTBEATS_PER_LEASE * settings.heartbeat_interval > settings.lease:
+        lease = f"{keys.get('lease', 'strategies_lease')} ({settings.lease:g})"
         yield conflict("heartbeat_interval", f"must be at most a quarter of {lease}")
 
     keys_by_header: dict[str, str] = {}

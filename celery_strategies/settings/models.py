@@ -18,7 +18,7 @@ PoolName = Literal["prefork", "threads", "solo", "asyncio", "gevent", "eventlet"
 CONSUMER_ATTRIBUTES = (
     *("strategy", "ranks", "priority_levels", "polling_interval", "consumer_priority"),
     *("fair_share", "fair_share_by", "fair_key_header", "fair_weight_header", "limits"),
-    *("group_mode", "group_key_header", "single_active_consumer", "max_deliveries", "stale_after"),
+    *("group_mode", "group_key_header", "single_active_consumer", "max_deliveries", "lease"),
     "fair_concurrency_header",
     "heartbeat_interval",
     "lost_job_grace",
@@ -150,16 +150,16 @@ class Settings:
         consumer_priority: The worker stands by for consumers with a higher value.
         partition: The partition of a cluster that the worker serves; None to derive it from the queues.
         max_deliveries: Process crashes without progress after which a job is kept as failed; 0 means unlimited.
-        stale_after: Length of a worker's lease, in seconds.
+        lease: Length of a worker's lease, in seconds.
         short_lease: Length of the lease while a single active consumer's queue, or a standby, waits for its end.
-            This is not a setting. It equals ``stale_after`` if that is set.
+            This is not a setting. It equals ``lease`` if that is set.
         heartbeat_interval: Seconds between two renewals of the lease.
         lost_job_grace: Seconds for which the started jobs of a worker without a lease are not reported as lost.
         unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
         keep_succeeded: How many succeeded, cancelled and expired jobs each queue keeps.
         sentinel_pause: Whether workers pause and disconnect all clients of the old primary in a Sentinel failover.
         time_slice: Seconds for which a job runs before it yields at a checkpoint.
-        fair_share: The tenant resolver, called with a ``Publication``, or True if producers set the header themselves.
+        fair_share: The tenant resolver, called with an ``OutgoingJob``, or True if producers set the header themselves.
         fair_share_by: Whether tenants share job starts or run time.
         fair_key_header: Header that holds the tenant.
         fair_weight_header: Header that holds the tenant's weight.
@@ -187,7 +187,7 @@ class Settings:
     consumer_priority: int = 0
     partition: str | None = None
     max_deliveries: int = 5
-    stale_after: float = 30.0
+    lease: float = 30.0
     short_lease: float = 10.0
     heartbeat_interval: float = MIN_HEARTBEAT_INTERVAL
     lost_job_grace: float = 300.0

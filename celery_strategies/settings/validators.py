@@ -336,7 +336,7 @@ VALIDATORS: dict[str, Validator] = {
     "consumer_priority": partial(_validate_integer, minimum=-(10**6), maximum=10**6),
     "partition": validate_partition_name,
     "max_deliveries": partial(_validate_integer, minimum=0),
-    "stale_after": partial(_validate_seconds, minimum=2, maximum=3600),
+    "lease": partial(_validate_seconds, minimum=2, maximum=3600),
     "heartbeat_interval": partial(_validate_seconds, minimum=MIN_HEARTBEAT_INTERVAL, maximum=10),
     "lost_job_grace": partial(_validate_seconds, minimum=0, maximum=86400),
     "unknown_task_grace": partial(_validate_seconds, minimum=0, maximum=86400),

@@ -49,7 +49,7 @@ class SidecarContext(SharedState):
             get_credentials = partial(relay.request, self.dormancy.note_activity)
         self.broker = Broker(config.servers, self.table.worker, get_credentials)
         #: Short enough to renew the lease over a new connection after one has gone silent.
-        self.socket_timeout = (self.info.short_lease or self.info.stale_after) / 3
+        self.socket_timeout = (self.info.short_lease or self.info.lease) / 3
         self.store = self.broker.open_store(timeout=self.socket_timeout)
 
     @property

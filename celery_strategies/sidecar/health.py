@@ -51,7 +51,7 @@ def describe_health(state: SharedState) -> str:
     if worker.is_stuck:
         return "frozen: the event loop is blocked. The worker's log names the task"
     now = time.monotonic()
-    max_silence = info.short_lease or info.stale_after
+    max_silence = info.short_lease or info.lease
     if not worker.heartbeat_at or now > worker.heartbeat_at + max_silence:
         return "not ready: Redis has accepted no recent heartbeat"
     # With --max-tasks-per-child, all children of a busy worker may be starting at the same moment.

@@ -66,7 +66,7 @@ class Recoverer:
     def recover_own_worker(self) -> None:
         """Kill the children of this sidecar's dead main process, and requeue their jobs.
 
-        Unregisters the worker, retrying for up to ``stale_after``. Unless it was stopping, this counts as a crash.
+        Unregisters the worker, retrying for up to ``lease``. Unless it was stopping, this counts as a crash.
         """
         context = self._context
         # Only Linux kills them by itself, and not if a task has changed its process's user.
@@ -75,7 +75,7 @@ class Recoverer:
                 with suppress(ProcessLookupError, PermissionError):
                     os.kill(slot.pid, signal.SIGKILL)
         # From then on, other workers recover the jobs.
-        deadline = time.monotonic() + context.info.stale_after
+        deadline = time.monotonic() + context.info.lease
         while time.monotonic() < deadline:
             with suppress(*REDIS_ERRORS):
                 context.store.unregister(

@@ -127,7 +127,7 @@ PATCHES = {
     ),
     When.UNIQUE_TASK: (
         # Only this method can return the result of an existing job.
-        Patch("celery.app.base:Celery", "send_task", "unique.publisher:wrap_send_task"),
+        Patch("celery.app.base:Celery", "send_task", "deduplication.publisher:wrap_send_task"),
     ),
     When.ASYNC_TASK: (
         # Celery stores the current task by thread, but a coroutine runs in another thread than its tracer.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from operator import attrgetter, methodcaller
 
-from celery_strategies.admin import FailureGroup, JobState, Limit, Worker
+from celery_strategies.admin import FailureGroup, JobState, Limit, RegisteredWorker
 from celery_strategies.admin.snapshot import COUNTED_STATES, Queue, Task, TenantState, Wait
 from celery_strategies.admin.tenants import TenantRow
 from celery_strategies.web.tables import Column
@@ -112,7 +112,7 @@ TASK_COLUMNS: list[Column[Task]] = [
     ),
     Column("p95", lambda task: task.activity.recent and task.activity.recent.p95_runtime),
 ]
-WORKER_COLUMNS: list[Column[Worker]] = [
+WORKER_COLUMNS: list[Column[RegisteredWorker]] = [
     Column("worker", lambda worker: worker.name, is_text=True),
     Column("queues", lambda worker: ", ".join(worker.queues), is_text=True),
     Column("pool", lambda worker: worker.pool, is_text=True),

@@ -187,7 +187,7 @@ class SlotsStep(bootsteps.StartStopStep):
     def info(self, consumer: Consumer) -> dict[str, object]:
         """Return the ``strategies`` section of ``inspect stats``."""
         context: WorkerContext = consumer.pool.context
-        fields = ("name", "pid", "pool", "strategy", "consumer_priority", "stale_after")
+        fields = ("name", "pid", "pool", "strategy", "consumer_priority", "lease")
         return {
             "strategies": {
                 **{name: getattr(context.info, name) for name in fields},

@@ -38,7 +38,7 @@ class FakeWorker:
         store.heartbeat(info.name, info)
 
     def expire_lease(self) -> None:
-        self.store.heartbeat(self.info.name, replace(self.info, stale_after=0))
+        self.store.heartbeat(self.info.name, replace(self.info, lease=0))
 
     def fetch(self, slot: int = 0, ack: DeliveryTag | None = None) -> Reservation | None:
         queues = [QueueSpec(queue) for queue in self.info.queues]
@@ -57,7 +57,7 @@ def fake_worker(store: Store, monkeypatch: pytest.MonkeyPatch) -> Callable[..., 
         name: str = "web1", queues: str = "jobs", slots: int = 4, **fields: Any
     ) -> FakeWorker:
         info = WorkerInfo(
-            name, queues=tuple(queues.split()), slots=slots, **{"stale_after": 120, **fields}
+            name, queues=tuple(queues.split()), slots=slots, **{"lease": 120, **fields}
         )
         return FakeWorker(store, info)
 

@@ -11,7 +11,7 @@ from celery import chord
 
 from celery_strategies import Client, JobSelector
 from celery_strategies.admin import collect
-from celery_strategies.broker.models import QueueOptions, QueueSpec, RaisedError
+from celery_strategies.broker.models import ExceptionDetails, QueueOptions, QueueSpec
 from celery_strategies.broker.operations import queries
 
 FAIR = QueueOptions(tenant_header="fair_key")
@@ -81,7 +81,7 @@ def test_a_lookup_does_not_download_other_scheduled_and_failed_jobs(
     send("a " * 100, tenant="whale")
     for _ in range(50):
         store.schedule(worker.fetch().tag, time.time() + 600)
-        store.keep_failed(worker.fetch().tag, RaisedError("KeyError", "", ""))
+        store.keep_failed(worker.fetch().tag, ExceptionDetails("KeyError", "", ""))
     before = redis.client.info()["total_net_output_bytes"]
     assert client.get_job("missing", queue="jobs", tenant="minnow") is None
     assert redis.client.info()["total_net_output_bytes"] - before < 25_000
@@ -202,7 +202,7 @@ def test_remote_control_takes_the_same_targets(client, send, make_worker, target
 def test_times_are_in_seconds(clock, client, send, fake_worker):
     send("a", task_id="a", expires=60)
     fake_worker().fetch()
-    client.pause(queue="jobs", seconds=60)
+    client.pause(queue="jobs", duration=60)
     job, snapshot = client.get_job("a"), client.get_snapshot()
     times = [
         job.started_at,

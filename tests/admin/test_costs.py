@@ -9,7 +9,7 @@ import pytest
 
 from celery_strategies.admin import Client, JobSelector, JobState
 from celery_strategies.admin.explain import JobNotFoundError
-from celery_strategies.broker.models import Placement, QueueSpec, RaisedError, TaskLimit
+from celery_strategies.broker.models import ExceptionDetails, Placement, QueueSpec, TaskLimit
 from celery_strategies.settings import LimitRule
 from tests.admin.test_many_tenants import fill, measure, users  # noqa: F401
 from tests.broker.fleet import FAIR
@@ -23,7 +23,7 @@ def add(app, send, store, fake_worker):
     """Give each of some tenants a number of jobs in each of ``STATES``, with ids such as ``acme-failed-0``."""
     app.conf.worker_enable_remote_control = False
     store.set_queue_options("jobs", FAIR)
-    worker = fake_worker(stale_after=3600)
+    worker = fake_worker(lease=3600)
     send("holder")
     assert worker.acquire(worker.fetch(slot=1), ONE_AT_A_TIME)
 
@@ -35,7 +35,7 @@ def add(app, send, store, fake_worker):
                     continue
                 reservation = worker.fetch()
                 if state == "failed":
-                    store.keep_failed(reservation.tag, RaisedError("KeyError", "", ""))
+                    store.keep_failed(reservation.tag, ExceptionDetails("KeyError", "", ""))
                 elif state == "scheduled":
                     store.schedule(reservation.tag, time.time() + 3600, Placement.FRONT)
                 else:

@@ -80,7 +80,7 @@ def test_doctor_names_a_tenant_without_a_backlog_and_who_suffers(fleet, clock, c
     assert {
         "check": "crowding",
         "message": "acme holds 3 of 4 slots in jobs, while bolt has waited 5.0 s",
-        "hint": "celery strategies limit --queue jobs --tenant acme --to 50%",
+        "hint": "celery strategies set-limit --queue jobs --tenant acme --to 50%",
         "is_error": False,
         "target": {"queue": "jobs", "tenant": "acme", "to": "50%"},
         "config": [],
@@ -140,7 +140,10 @@ def test_doctor_prints_the_command_with_the_app_that_it_was_given(fleet, clock, 
     clock.advance(5)
     root = click.Group(params=[click.Option(["-A", "app"])], commands={"strategies": strategies})
     result = CliRunner().invoke(root, "-A proj strategies doctor", obj=SimpleNamespace(app=app))
-    assert "-> celery -A proj strategies limit --queue jobs --tenant acme --to 75%" in result.output
+    assert (
+        "-> celery -A proj strategies set-limit --queue jobs --tenant acme --to 75%"
+        in result.output
+    )
 
 
 @pytest.mark.parametrize(("slots", "held", "to"), [(16, 12, "60%"), (200, 135, "50%")])
@@ -293,7 +296,7 @@ def test_queues_that_share_workers_are_crowded_too(fleet):
     assert crowding.message.endswith(
         "bolt in jobs, queue mail and 2 others have waited up to 9.0 s"
     )
-    assert crowding.command == "celery strategies limit --queue reports --tenant acme --to 75%"
+    assert crowding.command == "celery strategies set-limit --queue reports --tenant acme --to 75%"
 
 
 def test_a_queue_with_its_own_workers_is_not_crowded_by_another(fleet, fake_worker):
@@ -353,7 +356,7 @@ def test_a_tenant_that_crowds_through_two_queues_is_limited_in_all(fleet, comman
     fleet.run(name, 2, "reports")
     fleet.enqueue("bolt")
     [crowding] = fleet.find()
-    assert crowding.command == f"celery strategies limit --tenant {name} --to 75%"
+    assert crowding.command == f"celery strategies set-limit --tenant {name} --to 75%"
     command(crowding.command.removeprefix("celery strategies "))
     assert fleet.find(0)[0].is_limited
 

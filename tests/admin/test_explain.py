@@ -186,7 +186,7 @@ def test_the_tenants_that_hold_the_slots_are_named(reasons, publish, store, fake
         publish("a", tenant)
     web1 = fake_worker(slots=4)
     assert all(web1.fetch(slot) for slot in range(4))
-    command("limit --queue jobs --to 4")
+    command("set-limit --queue jobs --to 4")
     found = reasons(publish("b", "minnow"))
     holders = "with jobs of whale (2), (no tenant) (1), minnow (1)"
     assert found["slots"] == f"all slots of web1 are busy {holders}"

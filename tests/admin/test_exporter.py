@@ -69,7 +69,7 @@ def test_slots_wanted_is_capped_by_a_rate_limit(app, send, store, interval_ms, w
 def test_slots_wanted_includes_capacity_held_by_a_dead_worker(app, send, store, fake_worker):
     store.set_queue_options("jobs", QueueOptions(queue_limit=LimitRule(1)))
     send("a b c")
-    fake_worker(stale_after=0).fetch()
+    fake_worker(lease=0).fetch()
     metrics = scrape(app)
     assert (metrics["workers",], metrics["slots_wanted", "jobs"]) == (0, 1)
 

@@ -49,11 +49,11 @@ def test_every_command_works_without_administrative_commands(restricted_worker, 
         *(
             "pause --queue jobs",
             "resume --queue jobs",
-            "weight --queue jobs --tenant acme --to 2",
-            "limit --queue jobs --to 1",
+            "set-weight --queue jobs --tenant acme --to 2",
+            "set-limit --queue jobs --to 1",
             "retention",
         ),
-        *("jobs list", "explain waiting", "jobs errors", "jobs retry --force"),
+        *("jobs list", "explain waiting", "jobs failures", "jobs retry --force"),
         *(
             "jobs run-now --force",
             "jobs cancel waiting --force",
@@ -65,7 +65,7 @@ def test_every_command_works_without_administrative_commands(restricted_worker, 
         command(line)
     restricted_worker.stop()
     command("rollback --queue jobs")
-    assert "No job was recorded" in command("record - --seconds 0.01", exit_code=1)
+    assert "No job was recorded" in command("record - --for 0.01s", exit_code=1)
     command("remove-data --force")
     others = {"record", "remove-data", "rollback", "simulate", "exporter", "web"}
     assert {line.split()[0] for line in lines} | others == set(COMMANDS)

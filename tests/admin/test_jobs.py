@@ -14,10 +14,10 @@ from celery_strategies.admin import Client, JobSelector, JobState
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import (
+    ExceptionDetails,
     Placement,
     QueueOptions,
     QueueSpec,
-    RaisedError,
     TaskLimit,
 )
 from celery_strategies.broker.operations.editing import Edit, apply_edits
@@ -58,7 +58,7 @@ def fail_next(store, fake_worker):
 
     def fail_next(error="ValueError", reason="bad", queues="jobs"):
         store.keep_failed(
-            fake_worker("failing", queues).fetch().tag, RaisedError(error, reason, "")
+            fake_worker("failing", queues).fetch().tag, ExceptionDetails(error, reason, "")
         )
 
     return fail_next
@@ -278,7 +278,7 @@ def test_a_job_that_celery_had_retried_joins_the_end_of_its_group(
     publish("first second", tenant="acme")
     web1 = fake_worker()
     publish_retry(app, web1, "first")
-    store.keep_failed(web1.fetch().tag, RaisedError("ValueError", "bad", ""))
+    store.keep_failed(web1.fetch().tag, ExceptionDetails("ValueError", "bad", ""))
     jobs.retry(JobSelector())
     assert drain(web1) == "second first"
 

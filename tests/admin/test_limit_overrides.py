@@ -76,10 +76,10 @@ def test_one_part_returns_to_the_settings_before_any_worker_has_run(app, command
         "queues": {"jobs": RULE},
         "tenants": {"*": RULE},
     }
-    command(f"limit {target} --to 9 --rate 9/h --burst 9")
-    assert "concurrency 2, rate 9/h, burst 9\n" in command(f"limit {target} --to default")
+    command(f"set-limit {target} --to 9 --rate 9/h --burst 9")
+    assert "concurrency 2, rate 9/h, burst 9\n" in command(f"set-limit {target} --to default")
     assert "concurrency 2, rate 1/h, burst 3\n" in command(
-        f"limit {target} --rate default --burst default"
+        f"set-limit {target} --rate default --burst default"
     )
     assert command("limits") == "No limits are in use.\n"
 
@@ -107,15 +107,15 @@ def test_an_entry_in_the_settings_keeps_the_other_parts(
 def test_a_tenants_rate_keeps_its_plan(app, make_worker, count_starts, command):
     app.conf.strategies_limits = {"tenants": {"acme": {"rate": "1/h", "burst": 9}}}
     assert count_starts(make_worker(slots=6), Tenant("acme", concurrency=2)) == 2
-    assert "concurrency 2, rate 2/h" in command("limit --tenant acme --rate 2/h")
+    assert "concurrency 2, rate 2/h" in command("set-limit --tenant acme --rate 2/h")
     assert "all queues also applies: concurrency 2" in command(
-        "limit --queue jobs --tenant acme --to 5"
+        "set-limit --queue jobs --tenant acme --to 5"
     )
 
 
 def test_a_deploy_changes_the_part_that_is_not_overridden(app, make_worker, send, log, command):
     app.conf.strategies_limits = {"tasks": {"work": {"to": 4, "rate": "1/h"}}}
-    command("limit --task work --to 2")
+    command("set-limit --task work --to 2")
     send("a", "jobs", "work", 0)
     send("b c d", "jobs", "work", 60)
     old = make_worker(slots=4)
@@ -153,10 +153,10 @@ def test_only_a_reset_ends_a_back_off(app, make_worker, command):
     call.apply_async(queue="jobs")
     worker = make_worker()
     worker.drain()
-    command("limit --task call --to 1 --rate 100/s")
+    command("set-limit --task call --to 1 --rate 100/s")
     worker.drain()
     assert len(calls) == 1
-    command("limit --task call --reset")
+    command("set-limit --task call --reset")
     worker.drain()
     assert len(calls) == 2
 
@@ -177,7 +177,7 @@ def test_an_override_that_cannot_apply_changes_nothing(app, command, arguments, 
 
 
 def test_an_override_for_each_tenant_is_listed_without_any_jobs(command):
-    command("limit --tenant * --to 2")
+    command("set-limit --tenant * --to 2")
     assert "each tenant in all queues" in command("limits")
 
 
@@ -188,5 +188,5 @@ def test_lowering_a_used_burst_starts_no_job(app, make_worker, count_starts, com
     app.conf.strategies_limits = {f"{kind}s": {name: {"rate": "1/h", "burst": 3}}}
     worker = make_worker(slots=6)
     assert count_starts(worker) == 3
-    command(f"limit --{kind} {name} --burst 2")
+    command(f"set-limit --{kind} {name} --burst 2")
     assert count_starts(worker) == 3

@@ -156,7 +156,7 @@ def test_a_route_ends_the_finding_if_its_queue_cannot_fill_the_slots(
     app.conf.task_routes = {"late": {"queue": "exports"}}
     fake_worker("web2", "exports" if cure == "its own worker" else "jobs exports", 4)
     if cure == "a limit by command":
-        command("limit --queue exports --to 75%")
+        command("set-limit --queue exports --to 75%")
     record(late=EXPORTS, click=CLICKS)
     assert bool(find(app)) == (cure is None)
 

@@ -70,7 +70,7 @@ def test_the_client_takes_a_timedelta(app, send, make_worker, clock, log):
     client = Client(app)
     client.set_retention(max_age=MINUTE)
     assert client.get_snapshot(MINUTE).retention.max_age == 60
-    client.pause(queue="jobs", seconds=MINUTE)
+    client.pause(queue="jobs", duration=MINUTE)
     send("a", task_id="a")
     assert client.get_position("a", timeout=MINUTE) == 1
     assert client.explain("a", timeout=MINUTE).reasons

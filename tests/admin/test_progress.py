@@ -16,7 +16,7 @@ from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.jobs.search import StoreSearch
 from celery_strategies.admin.snapshot import Wait
 from celery_strategies.broker.constants import COUNTED_AT_FIELD
-from celery_strategies.broker.models import RaisedError
+from celery_strategies.broker.models import ExceptionDetails
 from tests.admin.test_exporter import scrape
 from tests.support.client import Progress, cancel_job, get_progress
 from tests.support.progress import STATE, set_checkpoint
@@ -39,7 +39,7 @@ def every_state(clock, redis, send, store, fake_worker):
         if fraction:
             set_checkpoint(redis, name, fraction, yielded_ago=30 if name == "yielded" else None)
     worker = fake_worker()
-    store.keep_failed(worker.fetch().tag, RaisedError("KeyError", "no page", ""))
+    store.keep_failed(worker.fetch().tag, ExceptionDetails("KeyError", "no page", ""))
     store.schedule(worker.fetch(1).tag, time.time() + 600)
     worker.fetch(2)
 

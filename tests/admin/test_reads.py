@@ -36,6 +36,6 @@ def test_only_workers_with_a_lease_are_live(app, store, fake_worker):
 def test_an_override_cannot_raise_the_reported_concurrency_of_a_group(store, command):
     options = QueueOptions(tenant_header="fair_key", ordered=True)
     store.set_queue_options("jobs", options)
-    command("limit --queue jobs --tenant acme --to 5")
+    command("set-limit --queue jobs --tenant acme --to 5")
     limit_id = LimitId.for_tenant("jobs", "acme")
     assert get_limits(store, [limit_id], 0, options)[limit_id].concurrency == 1

@@ -184,19 +184,19 @@ def test_each_way_out_of_starvation(
 def test_more_room_for_a_queue_at_its_limit(
     app, command, fake_worker, remedy, limit, hint, raised, slots
 ):
-    command(f"limit --queue jobs --to {limit}")
+    command(f"set-limit --queue jobs --to {limit}")
     for _ in range(2):
         app.send_task("work", sent_at=time.time() - 3600)
     assert [bool(fake_worker().fetch(slot)) for slot in range(2)] == [True, False]
     with remedy(hint):
-        command(f"limit --queue jobs --to {raised}")
+        command(f"set-limit --queue jobs --to {raised}")
         assert fake_worker(slots=slots).fetch(1)
 
 
 def test_the_command_for_failed_jobs_shows_their_error(make_worker, send, command, remedy):
     send("boom", "jobs", "fail")
     make_worker().drain()
-    with remedy("jobs errors") as hint:
+    with remedy("jobs failures") as hint:
         assert "ValueError" in command(hint)
         command("jobs delete --state failed --force")
 
@@ -223,7 +223,7 @@ def test_raising_a_limit_that_a_tenant_uses_up(
         web1.acquire(web1.fetch(slot), limit)
     clock.advance(20)
     with remedy("raise the limit"):
-        command("limit --task api --to 2")
+        command("set-limit --task api --to 2")
         assert web1.acquire(web1.fetch(1), limit)
 
 

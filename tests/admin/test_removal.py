@@ -56,8 +56,8 @@ def use(app, send, make_worker, command):
         send("done " * 120, "import", tenant="acme")
         send("first throttled", "import", "rated", tenant="acme")
         send("later", "import", "sync", countdown=3600)
-        command("limit --queue import --tenant * --to 50%")
-        command("weight --queue import --tenant acme --to 2")
+        command("set-limit --queue import --tenant * --to 50%")
+        command("set-weight --queue import --tenant acme --to 2")
         command("pause --queue import --tenant bolt")
         send("paused", "import", tenant="bolt")
         worker.drain()
@@ -136,7 +136,7 @@ def test_a_deleted_queue_stays_until_its_failed_jobs_are_gone(
 
 @pytest.mark.parametrize("end", ["stop", "crash"])
 def test_a_direct_queue_leaves_with_its_worker(send, start_worker, log, find_traces, command, end):
-    worker = start_worker(worker_direct=True, strategies_fair_share=True, strategies_stale_after=4)
+    worker = start_worker(worker_direct=True, strategies_fair_share=True, strategies_lease=4)
     queue = worker_direct(worker.name)
     send("a", queue, tenant="acme")
     send("b")

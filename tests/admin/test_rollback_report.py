@@ -52,7 +52,7 @@ def test_the_chord_of_a_lost_job_fails(app, lose, command):
 def test_a_job_of_another_queue_that_fails_with_the_same_worker_is_reported(app, lose):
     results = [app.tasks["add"].apply_async([1, 2], queue=name) for name in ("jobs", "mail")]
     lose(2)
-    assert Client(app).roll_back("jobs").failed == {"jobs": 1, "mail": 1}
+    assert Client(app).rollback("jobs").failed == {"jobs": 1, "mail": 1}
     assert [result.state for result in results] == ["FAILURE"] * 2
 
 
@@ -74,7 +74,7 @@ def test_an_app_without_tasks_leaves_the_report_to_the_real_one(app, redis, lose
     lose()
     with Celery(broker=redis.url, set_as_current=False) as bare:
         bare.tasks.clear()  # Other tests have declared shared tasks.
-        assert Client(bare).roll_back().unreported == {"jobs": 1}
+        assert Client(bare).rollback().unreported == {"jobs": 1}
     command("rollback")
     assert result.state == "FAILURE"
 
@@ -89,10 +89,10 @@ def test_a_rollback_names_all_that_stock_workers_ignore(app, send, make_worker, 
         "pause --queue jobs",
         "pause --queue mail",
         "pause --task work",
-        "limit --tenant acme --to 1",
-        "limit --tenant * --to 2",
-        "limit --queue jobs --tenant * --to 2",
-        "weight --queue jobs --tenant acme --to 2",
+        "set-limit --tenant acme --to 1",
+        "set-limit --tenant * --to 2",
+        "set-limit --queue jobs --tenant * --to 2",
+        "set-weight --queue jobs --tenant acme --to 2",
     ):
         command(line)
     worker.stop()

@@ -69,7 +69,7 @@ def test_the_story_holds_across_all_kinds_of_retry(app, client, make_worker, clo
 def test_the_run_time_on_a_lost_worker_is_unknown(
     app, client, make_worker, send, clock, task, outcomes
 ):
-    app.conf.update(strategies_stale_after=2, strategies_lost_job_grace=0)
+    app.conf.update(strategies_lease=2, strategies_lost_job_grace=0)
     send("a", "jobs", task, 600, task_id="a")
     first = make_worker()
     first.drain()
@@ -104,7 +104,7 @@ def test_yields_are_runs_of_one_attempt(app, client, make_worker, send, clock, m
             send("urgent" * (page < pages - 1), priority=0)
 
     export.apply_async(task_id="a", priority=9)
-    make_worker(strategies_stale_after=60).drain()
+    make_worker(strategies_lease=60).drain()
     job = client.get_job("a")
     assert tell(job) == [
         *[(1, "yielded", None)] * (min(pages, MAX_RUNS) - 1),

@@ -196,7 +196,7 @@ class RedisBroker:
         self._unsorted = set[str]()
         self._slots = []
         for number, (queues, count) in enumerate(deployment.workers):
-            info = WorkerInfo(f"w{number}", queues=queues, slots=count, stale_after=10**6)
+            info = WorkerInfo(f"w{number}", queues=queues, slots=count, lease=10**6)
             fleet.declare(info, *[replace(FAIR, share_by_time=True)] * len(queues))
             names = " ".join(queues)
             self._slots.append([fleet.slot(names, "least_busy", info.name) for _ in range(count)])

@@ -16,9 +16,9 @@ from enum import Enum, auto
 from typing import Literal, NamedTuple
 
 from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit
+from celery_strategies.deduplication.models import UniqueClaim
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
-from celery_strategies.unique.models import UniqueClaim
 
 RATE_TOLERANCE_MS = 100
 LOCK_TTL_MS = 2000

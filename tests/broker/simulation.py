@@ -37,11 +37,11 @@ from celery_strategies.broker.models import (
     encode_properties,
 )
 from celery_strategies.broker.operations.queries import get_exempt_tag
+from celery_strategies.deduplication.models import UniqueClaim
+from celery_strategies.deduplication.publisher import UniqueCall
+from celery_strategies.deduplication.store import start_unique
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
-from celery_strategies.unique.models import UniqueClaim
-from celery_strategies.unique.publisher import UniqueCall
-from celery_strategies.unique.store import start_unique
 from tests.broker.fleet import build_message
 from tests.broker.model import Job, Model, State, scale_rule
 from tests.broker.plans import Plans

@@ -21,7 +21,7 @@ NAMES = "lkjihgfedcba"
 
 def start_over(fleet: Fleet, clock: Clock, *, by_time: bool) -> None:
     clock.flush_redis()
-    fleet.heartbeat("worker", stale_after=10**8)
+    fleet.heartbeat("worker", lease=10**8)
     for queue in ("jobs", "other"):
         fleet.store.set_queue_options(queue, replace(FAIR, share_by_time=by_time))
 

@@ -19,13 +19,13 @@ def test_living_workers_stay_alive_and_dead_ones_are_found(
     fleet: Fleet, clock, set_clock: SetClock, minutes: int
 ) -> None:
     for _ in range(2):
-        fleet.heartbeat("living", stale_after=60)
-        fleet.heartbeat("dead", stale_after=2)
+        fleet.heartbeat("living", lease=60)
+        fleet.heartbeat("dead", lease=2)
     set_clock(minutes)
 
     def find_stale() -> set[str]:
-        fleet.heartbeat("living", stale_after=60)
-        return set(fleet.heartbeat("worker", stale_after=2).stale_workers)
+        fleet.heartbeat("living", lease=60)
+        return set(fleet.heartbeat("worker", lease=2).stale_workers)
 
     assert not find_stale()
     found: set[str] = set()

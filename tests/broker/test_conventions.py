@@ -98,7 +98,7 @@ def test_only_the_broker_and_the_features_send_redis_commands():
         "resumable",
         "stats",
         "testing",
-        "unique",
+        "deduplication",
     }  # testing has a server.
 
 

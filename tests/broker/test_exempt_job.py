@@ -21,7 +21,7 @@ def start_crowd(
     fleet.publish(exports)
     while fleet.fetch() != ".":
         pass
-    info = WorkerInfo("worker", queues=("jobs",), slots=len(fleet.slots) + slots, stale_after=10**6)
+    info = WorkerInfo("worker", queues=("jobs",), slots=len(fleet.slots) + slots, lease=10**6)
     fleet.declare(info, replace(FAIR, share_by_time=by_time))
     fleet.publish(" ".join(f"crowd{number}-*60" for number in range(slots + 1)))
     fleet.classify()

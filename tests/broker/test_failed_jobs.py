@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import FailureCause, QueueSpec, RaisedError, Retention
+from celery_strategies.broker.models import ExceptionDetails, FailureCause, QueueSpec, Retention
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.queries import get_failed_budget, get_retention
 from tests.broker.fleet import FAIR, Fleet, get_name
@@ -18,7 +18,9 @@ def fail(fleet: Fleet, jobs: str, traceback: str = "", queue: str = "jobs") -> N
     fleet.publish(jobs, queue)
     slot = fleet.slot(queue)
     while slot.fetch():
-        assert fleet.store.keep_failed(slot.pop_tag(), RaisedError("ValueError", "", traceback))
+        assert fleet.store.keep_failed(
+            slot.pop_tag(), ExceptionDetails("ValueError", "", traceback)
+        )
 
 
 def get_kept(fleet: Fleet, queue: str = "jobs") -> tuple[str, int]:
@@ -38,7 +40,7 @@ def measure_failed_jobs(fleet: Fleet) -> int:
 def small_fleet(start_redis):
     """A fleet on a server of 8 MB. Its lease is long, because its clock runs."""
     with closing(Fleet(start_redis("--maxmemory", "8000000"))) as fleet:
-        fleet.heartbeat("worker", stale_after=3600)
+        fleet.heartbeat("worker", lease=3600)
         yield fleet
 
 
@@ -49,7 +51,7 @@ def test_the_retention_has_defaults(fleet: Fleet):
 def test_a_failure_is_kept_together_with_its_ack(fleet: Fleet):
     fleet.publish("a*1")
     fleet.fetch()
-    tag, error = fleet.slots["a1"].pop_tag(), RaisedError("ValueError", "bad", "")
+    tag, error = fleet.slots["a1"].pop_tag(), ExceptionDetails("ValueError", "bad", "")
     assert [fleet.store.keep_failed(tag, error) for _ in range(2)] == [True, False]
     assert get_kept(fleet) == ("a1", 0)
     assert not fleet.store.get_reservations("worker")

@@ -14,13 +14,13 @@ SINGLE_ACTIVE = {"strategies_single_active_consumer": ["jobs"]}
         ({"strategies_single_active_consumer": ["other"]}, 0, 30),
         (SINGLE_ACTIVE, 0, 10),
         ({}, -1, 10),
-        ({**SINGLE_ACTIVE, "strategies_stale_after": 30}, -1, 30),
+        ({**SINGLE_ACTIVE, "strategies_lease": 30}, -1, 30),
     ],
 )
 def test_the_job_of_a_silent_worker_runs_again_after_its_lease(
     clock, make_worker, send, settings, other_priority, lease
 ):
-    silent = make_worker(**{"strategies_stale_after": None, **settings})
+    silent = make_worker(**{"strategies_lease": None, **settings})
     send("a", "jobs", "late", 600)
     silent.drain()
     other = make_worker(strategies_consumer_priority=other_priority)

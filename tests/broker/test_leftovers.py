@@ -15,8 +15,8 @@ from celery_strategies.broker.models import (
     TaskLimit,
 )
 from celery_strategies.broker.models.ids import Target
+from celery_strategies.deduplication.store import start_unique
 from celery_strategies.settings import LimitRule
-from celery_strategies.unique.store import start_unique
 from tests.broker.fleet import KEYS, Fleet, Slot
 
 LOCK = TaskLimit("sync[acme]", LimitRule(1))

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import DeliveryTag, QueueOptions, RaisedError, TaskLimit
+from celery_strategies.broker.models import DeliveryTag, ExceptionDetails, QueueOptions, TaskLimit
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, Fleet, Slot
@@ -16,7 +16,7 @@ LEASE, GRACE = 10, 300
 
 
 def register(fleet: Fleet) -> None:
-    fleet.heartbeat("away", stale_after=LEASE, lost_job_grace=GRACE)
+    fleet.heartbeat("away", lease=LEASE, lost_job_grace=GRACE)
 
 
 def start(fleet: Fleet, *limits: TaskLimit) -> Slot:
@@ -64,7 +64,7 @@ def test_a_job_that_outlasts_the_grace_period_succeeds_if_its_worker_is_back(fle
 
 
 def test_a_late_failure_is_kept_with_its_own_reason(fleet, tag):
-    assert fleet.store.keep_failed(tag, RaisedError("ValueError", "no", ""))
+    assert fleet.store.keep_failed(tag, ExceptionDetails("ValueError", "no", ""))
     [job] = fleet.read_failed()
     assert job.record.fields["failure"]["error"] == "ValueError"
 
@@ -136,9 +136,9 @@ def test_a_new_worker_gives_each_other_one_the_length_of_its_lease(fleet: Fleet,
     register(fleet)
     clock.advance(LEASE)
     for _ in range(LEASE):
-        assert not fleet.heartbeat("new", stale_after=3600).stale_workers
+        assert not fleet.heartbeat("new", lease=3600).stale_workers
         clock.advance(1)
-    assert "away" in fleet.heartbeat("new", stale_after=3600).stale_workers
+    assert "away" in fleet.heartbeat("new", lease=3600).stale_workers
 
 
 @pytest.mark.parametrize("end", [Slot.ack, Slot.fetch])

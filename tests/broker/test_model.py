@@ -41,10 +41,10 @@ from celery_strategies.broker.store import base
 from celery_strategies.broker.store import queues as queue_operations
 from celery_strategies.broker.store import reservations as reservation_operations
 from celery_strategies.broker.store import workers as worker_operations
+from celery_strategies.deduplication import store as unique_operations
+from celery_strategies.deduplication.models import UniqueClaim
 from celery_strategies.settings import ALL_TENANTS, LimitRule
 from celery_strategies.strategies import STRATEGIES
-from celery_strategies.unique import store as unique_operations
-from celery_strategies.unique.models import UniqueClaim
 from tests.broker.fleet import FAIR, Fleet
 from tests.broker.long_jobs import LongJobSimulation
 from tests.broker.model import Job, State, combine_rules

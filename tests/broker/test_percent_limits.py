@@ -57,7 +57,7 @@ def test_new_slots_raise_the_limit_and_wake_the_workers(fleet, options, name):
 @every_scope
 @pytest.mark.parametrize("change", ["leaves", "dies", "stops", "cancels", "shrinks"])
 def test_lost_slots_lower_the_limit_and_running_jobs_continue(fleet, clock, options, change):
-    join(fleet, "worker", 4, options, stale_after=100)
+    join(fleet, "worker", 4, options, lease=100)
     join(fleet, "other", 4, options)
     fleet.publish("a*9")
     assert count_starts(fleet) == 4

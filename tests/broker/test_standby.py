@@ -14,10 +14,10 @@ def test_a_standby_waits_and_takes_over_after_a_step_of_the_clock(
     fleet: Fleet, clock, set_clock, minutes
 ):
     def renew_high():
-        fleet.heartbeat("high", consumer_priority=10, queues=["jobs"], stale_after=2)
+        fleet.heartbeat("high", consumer_priority=10, queues=["jobs"], lease=2)
 
     def fetch_as_standby():
-        fleet.heartbeat("worker", queues=["jobs"], stale_after=2)
+        fleet.heartbeat("worker", queues=["jobs"], lease=2)
         return fleet.slot().fetch()
 
     fleet.store.set_queue_options("jobs", QueueOptions(single_active=True))

@@ -42,8 +42,8 @@ def test_a_heartbeat_costs_the_same_for_any_slots_queues_and_fleet(fleet: Fleet,
         fleet.declare(info, *[FAIR] * size)
         assert all(fleet.slot(worker=name).fetch() for _ in range(size))
         for number in range(size):
-            fleet.heartbeat(f"other {number}", stale_after=600)
-        fleet.heartbeat("worker", queues=info.queues, stale_after=600)
+            fleet.heartbeat(f"other {number}", lease=600)
+        fleet.heartbeat("worker", queues=info.queues, lease=600)
         assert len(fleet.declare(info, *[FAIR] * size).locks.standby) == size * is_standby
         return count_commands(fleet, lambda: fleet.declare(info, *[FAIR] * size))
 
@@ -87,7 +87,7 @@ def test_the_interval_and_the_lease_are_as_set_unless_a_lock_depends_on_the_inte
     for number in range(299):
         fleet.heartbeat(f"other {number}", queues=["jobs"])
     assert fleet.heartbeat("worker").interval == 0.5
-    info = WorkerInfo("worker", queues=("jobs",), stale_after=12, heartbeat_interval=3)
+    info = WorkerInfo("worker", queues=("jobs",), lease=12, heartbeat_interval=3)
     reply = fleet.declare(info, FAIR)
     assert (reply.interval, reply.competitors) == (3, 299)
     [record] = [each for each in get_workers(fleet.store, 0) if each.id == "worker"]
@@ -162,7 +162,7 @@ def test_empty_queues_are_checked_in_groups_that_hide_no_job(fleet: Fleet, strat
 
 def test_an_outage_between_two_rare_heartbeats_ends_no_lease(fleet: Fleet):
     def find_stale() -> list[str]:
-        return list(fleet.heartbeat("rare", stale_after=600, heartbeat_interval=10).stale_workers)
+        return list(fleet.heartbeat("rare", lease=600, heartbeat_interval=10).stale_workers)
 
     def expire_lease(age_ms: int) -> None:
         fleet.client.zadd(
@@ -171,7 +171,7 @@ def test_an_outage_between_two_rare_heartbeats_ends_no_lease(fleet: Fleet):
 
     find_stale()
     fleet.client.hdel(KEYS.worker("rare"), "joined_at")  # It has been running for long.
-    fleet.heartbeat("frequent", stale_after=2)
+    fleet.heartbeat("frequent", lease=2)
     expire_lease(5000)
     assert find_stale() == []
     expire_lease(10_000)
@@ -185,11 +185,11 @@ def test_a_worker_with_rare_heartbeats_gets_time_for_one_after_a_step_of_the_clo
         stale = set()
         for _ in range(2 * seconds):
             clock.advance(0.5)
-            stale.update(fleet.heartbeat("observer", stale_after=5).stale_workers)
+            stale.update(fleet.heartbeat("observer", lease=5).stale_workers)
         return stale
 
-    fleet.heartbeat("rare", stale_after=40, heartbeat_interval=10)
-    fleet.heartbeat("observer", stale_after=5)
+    fleet.heartbeat("rare", lease=40, heartbeat_interval=10)
+    fleet.heartbeat("observer", lease=5)
     clock.advance(600)
     assert "rare" not in find_stale(14), "the observer's lease, and one interval"
     assert "rare" in find_stale(2)

@@ -18,13 +18,13 @@ def test_a_dead_workers_messages_are_next_in_their_order(
     if tenants:
         fleet.store.set_queue_options("jobs", replace(FAIR, tenant_default_limit=LimitRule(4)))
     fleet.publish("a*8")
-    fleet.heartbeat("dead", stale_after=0.02)
+    fleet.heartbeat("dead", lease=0.02)
     slots = [fleet.slot(worker="dead") for _ in range(4)]
     assert [slots[number].fetch() for number in (3, 1, 2, 0)] == ["a1", "a2", "a3", "a4"]
     clock.advance_until(lambda: "dead" in fleet.heartbeat("worker").stale_workers)
     fleet.heartbeat("dead")
     assert fleet.store.unregister("dead", only_if_stale=True) is None
-    fleet.heartbeat("dead", stale_after=0.02)
+    fleet.heartbeat("dead", lease=0.02)
     clock.advance_until(lambda: "dead" in fleet.heartbeat("worker").stale_workers)
     assert fleet.store.unregister("dead", only_if_stale=True) == (4, 0)
     assert fleet.store.unregister("dead", only_if_stale=True) is None
@@ -43,9 +43,9 @@ def test_a_worker_with_many_slots_is_unregistered_in_batches_that_keep_the_order
 
 
 def test_a_worker_is_stale_only_after_its_own_lease(fleet: Fleet, clock) -> None:
-    fleet.heartbeat("long lease", stale_after=60)
-    fleet.heartbeat("short lease", stale_after=2)
-    stale = clock.advance_until(lambda: fleet.heartbeat("worker", stale_after=1).stale_workers)
+    fleet.heartbeat("long lease", lease=60)
+    fleet.heartbeat("short lease", lease=2)
+    stale = clock.advance_until(lambda: fleet.heartbeat("worker", lease=1).stale_workers)
     assert list(stale) == ["short lease"]
 
 

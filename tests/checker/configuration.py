@@ -302,7 +302,7 @@ def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
         "worker_prefetch_multiplier": 1,
         "strategies_pool": worker.pool,
         "strategies_strategy": strategies[strategies.index(config.strategy) - deployed],
-        "strategies_stale_after": worker.lease,
+        "strategies_lease": worker.lease,
         "strategies_consumer_priority": -1 if worker.standby else 0,
         "strategies_priority_levels": 3 if config.priorities else None,
         "strategies_priority_across_queues": config.priority_across_queues,

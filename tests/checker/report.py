@@ -63,7 +63,7 @@ class Summary:
         for loss, rerun in find_recoveries(history):
             label = loss.part
             if loss.part == "container":
-                label += f" (stale_after {history.workers[loss.worker].lease} s)"
+                label += f" (lease {history.workers[loss.worker].lease} s)"
             if not history.config.measure_recovery:
                 label += ", including backlog and later faults"
             self.recoveries[label].append(rerun.start - loss.span.start)

@@ -22,7 +22,7 @@ class CustomConsumer(Consumer):
     pass
 
 
-def get_tenant(publication):
+def get_tenant(job):
     return None
 
 

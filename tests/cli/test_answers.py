@@ -43,7 +43,7 @@ def test_resuming_a_task_names_a_limit_that_still_backs_off(app, make_worker, co
 
     call.delay()
     make_worker().drain()
-    assert "limit --task crm --reset" in command("resume --task call")
+    assert "set-limit --task crm --reset" in command("resume --task call")
 
 
 def test_explain_says_that_it_has_searched_only_one_queue(send, command):

@@ -13,7 +13,7 @@ from celery import chord, signals
 from celery_strategies import Client, JobSelector, debounce, setup, unique
 from celery_strategies.admin.jobs import cancel
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
-from celery_strategies.broker.models import Placement, QueueOptions, QueueSpec, RaisedError
+from celery_strategies.broker.models import ExceptionDetails, Placement, QueueOptions, QueueSpec
 from celery_strategies.broker.operations.audit import iter_audit_log
 from celery_strategies.broker.operations.editing import cancel_jobs
 from celery_strategies.broker.operations.queries import get_time
@@ -84,7 +84,7 @@ def test_a_waiting_job_ends_as_revoked_and_fails_its_chord(app, redis, command, 
 
 
 def test_a_cancel_is_counted_confirmed_and_audited(command, send, start, store):
-    store.keep_failed(start("failed").tag, RaisedError("KeyError", "", ""))
+    store.keep_failed(start("failed").tag, ExceptionDetails("KeyError", "", ""))
     start("runs")
     send("waits", task_id="waits")
     send("other", "jobs", "late")
@@ -350,7 +350,7 @@ def test_the_retry_of_a_cancelled_job_does_not_run(app, redis, queues, make_work
 
 def test_an_application_cancels_only_the_jobs_of_the_given_tenant(app, queues, send, start, store):
     app.conf.strategies_fair_share = True
-    store.keep_failed(start("failed", tenant="acme").tag, RaisedError("KeyError", "", ""))
+    store.keep_failed(start("failed", tenant="acme").tag, ExceptionDetails("KeyError", "", ""))
     start("runs", "threads", tenant="acme")
     send("waits", task_id="waits", tenant="acme")
     assert not any(cancel_job(queues, name, tenant="bolt") for name in ("runs", "waits"))
@@ -371,7 +371,7 @@ def test_a_retry_keeps_the_saved_state_unless_it_starts_over(
     envelope = json.loads(redis.client.rpop("jobs"))
     envelope["properties"][CHECKPOINT_PROPERTY] = saved._asdict()
     redis.client.lpush("jobs", json.dumps(envelope))
-    store.keep_failed(fake_worker().fetch().tag, RaisedError("KeyError", "", ""))
+    store.keep_failed(fake_worker().fetch().tag, ExceptionDetails("KeyError", "", ""))
     assert command(f"jobs retry -f {option}") == "1 job retried\n"
     envelope = json.loads(fake_worker().fetch().message)
     assert Checkpoint.from_envelope(envelope) == (None if option else saved)

@@ -49,10 +49,10 @@ def test_a_limit_can_change_while_jobs_wait(command, send, store, fake_worker):
     web1 = fake_worker()
     assert web1.fetch(0)
     assert not web1.fetch(1)
-    command("limit --tenant acme --to 2")
+    command("set-limit --tenant acme --to 2")
     assert web1.fetch(1)
     assert not web1.fetch(2)
-    command("limit --tenant acme --reset")
+    command("set-limit --tenant acme --reset")
     assert not web1.fetch(0, ack=web1.fetch(0).tag)
 
 
@@ -113,10 +113,13 @@ def test_rollback_restores_all_jobs_once_no_consumer_is_left(
             "pause --queue jobs --tenant acme",
             "Error: jobs has no tenants: set strategies_fair_share and restart its workers\n",
         ),
-        ("limit --task wrk --to 3", "Error: unknown task limit wrk; did you mean work?\n"),
-        ("limit --task crm[acme] --to 3", "Error: unknown task limit crm[acme]; available: work\n"),
+        ("set-limit --task wrk --to 3", "Error: unknown task limit wrk; did you mean work?\n"),
         (
-            "limit --queue jobs --to 0",
+            "set-limit --task crm[acme] --to 3",
+            "Error: unknown task limit crm[acme]; available: work\n",
+        ),
+        (
+            "set-limit --queue jobs --to 0",
             "Error: limit: to = 0: must be an integer of at least 1, or a percentage up to 100 such as '75%'\n",
         ),
     ],
@@ -132,15 +135,18 @@ def test_an_unknown_name_is_rejected(app, command, line, output):
         ("puase jobs", "unknown command puase; did you mean pause?"),
         ("pause --queue jobs --for 10", "'10' is not a duration such as 30s, 10m, 2h or 1d"),
         ("pause --queue jobs --tenant ''", "must not be empty"),
-        ("weight --queue jobs --tenant acme --to 0", "To stop a tenant, use `pause`"),
-        ("weight --queue jobs --tenant acme", "specify either a weight or --reset"),
+        ("set-weight --queue jobs --tenant acme --to 0", "To stop a tenant, use `pause`"),
+        ("set-weight --queue jobs --tenant acme", "specify either a weight or --reset"),
         (
-            "limit --queue jobs --tenant acme --to many",
+            "set-limit --queue jobs --tenant acme --to many",
             "'many' is neither an integer nor a percentage such as 75%",
         ),
-        ("limit --queue jobs --tenant acme", "specify either a limit (--to, --rate) or --reset"),
         (
-            "limit --to 5",
+            "set-limit --queue jobs --tenant acme",
+            "specify either a limit (--to, --rate) or --reset",
+        ),
+        (
+            "set-limit --to 5",
             "specify a queue, a tenant, both, or else a task",
         ),
     ],

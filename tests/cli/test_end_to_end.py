@@ -44,11 +44,11 @@ def test_a_noisy_tenant_can_be_found_and_stopped(fair_share, command, send, make
     )
     assert command("resume --queue jobs --tenant whale") == "tenant whale in jobs resumed\n"
     assert (
-        command("weight --queue jobs --tenant whale --to 0.5")
+        command("set-weight --queue jobs --tenant whale --to 0.5")
         == "tenant whale in jobs has weight 0.5\n"
     )
     assert (
-        command("limit --queue jobs --tenant whale --to 1")
+        command("set-limit --queue jobs --tenant whale --to 1")
         == "tenant whale in jobs: limited to concurrency 1\n"
     )
     assert re.search(

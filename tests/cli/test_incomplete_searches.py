@@ -7,7 +7,7 @@ import json
 import pytest
 
 from celery_strategies import Client, JobSelector
-from celery_strategies.broker.models import QueueOptions, RaisedError
+from celery_strategies.broker.models import ExceptionDetails, QueueOptions
 from celery_strategies.execution.failures import _shorten
 
 LEFT_OUT = {"arguments cut short": 4, "arguments hidden": 1}
@@ -57,11 +57,11 @@ def test_a_change_its_question_and_its_dry_run_count_them(
 def test_failed_jobs_are_counted_too(documents, command, store, fake_worker):
     worker = fake_worker()
     while job := worker.fetch():
-        store.keep_failed(job.tag, RaisedError("ValueError", _shorten("x" * 200, 100), ""))
-    assert "7 jobs that may match: reason cut short" in command("jobs errors --reason timeout")
-    assert json.loads(command("jobs errors --arguments 4711 --json"))["left_out"] == LEFT_OUT
+        store.keep_failed(job.tag, ExceptionDetails("ValueError", _shorten("x" * 200, 100), ""))
+    assert "7 jobs that may match: reason cut short" in command("jobs failures --reason timeout")
+    assert json.loads(command("jobs failures --arguments 4711 --json"))["left_out"] == LEFT_OUT
     assert json.loads(command("jobs retry --arguments 4711 -f --json"))["skipped"] == LEFT_OUT
-    assert "only jobs that are failed" in command("jobs errors --state waiting", exit_code=1)
+    assert "only jobs that are failed" in command("jobs failures --state waiting", exit_code=1)
 
 
 def test_a_job_of_protocol_1_may_have_any_task(app, send, command):

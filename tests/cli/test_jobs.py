@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from celery_strategies.admin import Client
-from celery_strategies.broker.models import QueueOptions, QueueSpec, RaisedError
+from celery_strategies.broker.models import ExceptionDetails, QueueOptions, QueueSpec
 from celery_strategies.settings import LimitRule
 
 
@@ -19,7 +19,7 @@ def failed(send, store, fake_worker):
     """The failed jobs a and b."""
     for name in "ab":
         send(name, task_id=name)
-        error = RaisedError("KeyError", f"no {name}", "Traceback\n  line \x1b[2J")
+        error = ExceptionDetails("KeyError", f"no {name}", "Traceback\n  line \x1b[2J")
         store.keep_failed(fake_worker().fetch().tag, error)
 
 
@@ -39,7 +39,7 @@ def test_an_empty_list_says_that_no_job_matches(command, failed):
 def test_the_attempts_include_an_operators_retries(command, failed, store, fake_worker):
     for _ in range(2):
         command("jobs retry a -f")
-        store.keep_failed(fake_worker().fetch().tag, RaisedError("KeyError", "again", ""))
+        store.keep_failed(fake_worker().fetch().tag, ExceptionDetails("KeyError", "again", ""))
     assert json.loads(command("jobs list a --json"))["jobs"][0]["attempts"] == 3
 
 
@@ -55,7 +55,7 @@ def test_failed_jobs_are_listed_grouped_and_shown(command, failed):
     assert header.split() == ["id", "task", "queue", "tenant", "state", "age"]
     assert [(row[0], row.endswith("KeyError: no b")) for row in rows] == [("b", True)]
     assert hint == "More jobs match: -n 0 prints all."
-    assert command("jobs errors").splitlines()[1].split()[:3] == ["2", "KeyError", "work"]
+    assert command("jobs failures").splitlines()[1].split()[:3] == ["2", "KeyError", "work"]
     shown = command("explain a")
     assert shown.startswith("work in jobs has failed with KeyError: no a\n")
     assert shown.endswith("Traceback\n  line ?[2J\n")
@@ -119,8 +119,8 @@ def test_every_change_is_in_the_audit_log(app, store, command, failed, get_audit
     for line in (
         "pause --queue jobs",
         "resume --queue jobs",
-        "weight --queue jobs --tenant acme --to 3",
-        "limit --queue jobs --rate 10/m",
+        "set-weight --queue jobs --tenant acme --to 3",
+        "set-limit --queue jobs --rate 10/m",
         "jobs retry a -f",
     ):
         command(line)

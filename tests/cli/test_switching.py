@@ -50,9 +50,7 @@ def test_simulate_reads_what_is_recorded_on_stock_workers(
 
 
 def test_an_empty_recording_is_an_error(command, tmp_path):
-    assert "No job was recorded" in command(
-        f"record {tmp_path}/jobs.csv --seconds 0.01", exit_code=1
-    )
+    assert "No job was recorded" in command(f"record {tmp_path}/jobs.csv --for 0.01s", exit_code=1)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +86,7 @@ def test_the_last_worker_says_what_stock_workers_cannot_see(make_worker, send, c
 def test_a_rollback_names_the_stopping_workers_that_still_run_jobs(
     app, send, start_worker, command, log
 ):
-    worker = start_worker(strategies_heartbeat_interval=0.5, strategies_stale_after=5)
+    worker = start_worker(strategies_heartbeat_interval=0.5, strategies_lease=5)
     send("a", "jobs", "late", 600)
     log.wait(1)
     worker.begin_shutdown()

@@ -121,18 +121,18 @@ def test_an_unclear_target_is_refused(command, line, exit_code, message):
 @pytest.mark.parametrize("name", ["acme", "*"])
 def test_a_tenant_can_also_be_limited_in_all_queues(app, clock, make_worker, command, send, name):
     worker = make_worker("jobs,alerts", slots=2, strategies_fair_share=True)
-    assert "in all queues: limited to concurrency 1" in command(f"limit --tenant {name} --to 1")
+    assert "in all queues: limited to concurrency 1" in command(f"set-limit --tenant {name} --to 1")
     send("a1", "jobs", "work", 60, tenant="acme")
     job = app.tasks["work"].apply_async(("a2", 60), queue="alerts", headers={"fair_key": "acme"})
     worker.drain()
     assert "acme in all queues is at its concurrency limit of 1" in command(f"explain {job.id}")
     assert command("limits").split()[-3:] == ["1", "1", "1"]
-    command(f"limit --tenant {name} --reset")
+    command(f"set-limit --tenant {name} --reset")
     worker.drain()
     assert len(worker.busy_slots) == 2
 
 
 def test_a_star_stands_for_all_tenants_only_in_a_limit(worker, command):
-    assert "Note" not in command("limit --tenant * --to 2")
-    for line in ("pause --tenant *", "weight --queue jobs --tenant * --to 2"):
+    assert "Note" not in command("set-limit --tenant * --to 2")
+    for line in ("pause --tenant *", "set-weight --queue jobs --tenant * --to 2"):
         assert "stands for all tenants only in a limit" in command(line, exit_code=2)

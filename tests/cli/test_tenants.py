@@ -20,8 +20,8 @@ def test_tenants_are_sorted_by_backlog_and_show_their_overrides(command, send, s
     send("d e f g", tenant="zed")
     web1 = fake_worker()
     web1.acquire(web1.fetch(), TaskLimit("crm", LimitRule(0)))
-    command("limit --queue jobs --tenant acme --to 4")
-    command("weight --queue jobs --tenant zed --to 3")
+    command("set-limit --queue jobs --tenant acme --to 4")
+    command("set-weight --queue jobs --tenant zed --to 3")
     command("pause --queue jobs --tenant zed")
     header, titles, *rows = command("tenants").splitlines()
     assert header == "jobs: 2 tenants"
@@ -41,8 +41,8 @@ def test_tenants_are_sorted_by_backlog_and_show_their_overrides(command, send, s
     ]
     assert rows[0].endswith("paused indefinitely")
 
-    command("limit --queue jobs --tenant acme --reset")
-    command("weight --queue jobs --tenant zed --reset")
+    command("set-limit --queue jobs --tenant acme --reset")
+    command("set-weight --queue jobs --tenant zed --reset")
     found = json.loads(command("tenants --queue jobs --json"))
     assert [
         (tenant["weight"]["jobs"], tenant["limit"]["jobs"]["concurrency"]) for tenant in found
@@ -79,7 +79,7 @@ def test_a_tenant_that_crowds_out_others_is_named_with_the_remedy(
     assert command("tenants").splitlines()[-3:] == [
         "",
         "whale holds 4 of 4 slots in jobs, while minnow has waited 5.0 s",
-        "  -> celery strategies limit --queue jobs --tenant whale --to 75%",
+        "  -> celery strategies set-limit --queue jobs --tenant whale --to 75%",
     ]
     assert command("tenants --queue mail") == "mail: 0 tenants\n"
 
@@ -132,7 +132,7 @@ def test_a_tenant_is_one_row_whatever_its_queues(command, send, make_worker):
         send("a", queue, tenant="acme")
     worker.drain()
     command("pause --queue mail --tenant acme")
-    command("weight --queue mail --tenant acme --to 2")
+    command("set-weight --queue mail --tenant acme --to 2")
     send("b c", "mail", tenant="acme")
     worker.drain()
     title, _, jobs, _, _, _, usage = command("tenants").splitlines()

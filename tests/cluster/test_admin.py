@@ -52,7 +52,7 @@ def register(store, name, queue="jobs"):
     """Register a worker with fair share, and classify its queue."""
     store.heartbeat(
         name,
-        WorkerInfo(name, queues=(queue,), slots=2, ready=True, stale_after=600),
+        WorkerInfo(name, queues=(queue,), slots=2, ready=True, lease=600),
         options=[FAIR],
     )
     store.classify(name, QueueSpec(queue))
@@ -157,12 +157,12 @@ def test_a_percentage_of_a_spread_queue_is_a_share_of_each_partition(
     send(" ".join("x" * 40), tenant="acme")
     for name in "ab":
         register(store(name), name)
-    command("limit --queue jobs --to 50%")
+    command("set-limit --queue jobs --to 50%")
     for name in "ab":
         fetched = [store(name).fetch(name, slot, [QueueSpec("jobs")]) for slot in range(2)]
         assert list(map(bool, fetched)) == [True, False]
     assert "2 (50%)" in command("limits")
-    assert "spread over" in command("limit --queue jobs --to 50% --rate 1/s", 1)
+    assert "spread over" in command("set-limit --queue jobs --to 50% --rate 1/s", 1)
 
 
 def test_doctor_reports_limits_and_pauses_that_do_not_span_the_partitions(
@@ -240,10 +240,10 @@ def test_changes_apply_in_every_partition(app, map_queues, store, send, command)
         command(f"resume {target}")
     command("pause --task work")
     assert [each.paused_tasks for each in fetch()] == [[b"work"]] * 2
-    command("weight --queue jobs --tenant acme --to 3")
+    command("set-weight --queue jobs --tenant acme --to 3")
     assert all(each.weight == 3 for each in map(partition_tenant(app), "ab"))
-    assert "spread over the partitions a, b" in command("limit --queue jobs --to 1", 1)
-    command("limit --queue reports --to 1")
+    assert "spread over the partitions a, b" in command("set-limit --queue jobs --to 1", 1)
+    command("set-limit --queue reports --to 1")
     assert "reports" in command("limits")
     assert "only the default partition" in command("rollback --queue reports", 1)
     assert command("jobs delete --queue jobs -f") == "38 jobs deleted\n2 jobs skipped: running\n"
@@ -391,7 +391,7 @@ def test_a_worker_drains_a_former_partition_and_doctor_says_when_it_can_stop(
     register(old, "worker")
     old.fetch("worker", 0, [QueueSpec("jobs")])
     old.fail_job(old.fetch("worker", 1, [QueueSpec("jobs")]).tag, "a reason")
-    old.heartbeat("worker", WorkerInfo("worker", queues=("jobs",), slots=2, stale_after=0))
+    old.heartbeat("worker", WorkerInfo("worker", queues=("jobs",), slots=2, lease=0))
     send("scheduled", countdown=3600)
     tasks["limited"].delay("limited")
     tasks["flaky_unique"].delay("retried")

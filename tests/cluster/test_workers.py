@@ -170,7 +170,7 @@ def test_a_limited_job_in_another_partition_than_its_limit_is_kept_with_the_reas
     worker.wait_for_line("the limits of task limited are in partition b")
     send("rated", task="rated")  # Celery's rate_limit is one for each worker.
     assert log.wait(1) == ["rated"]
-    assert "partition b" in command("jobs errors")
+    assert "partition b" in command("jobs failures")
 
 
 def test_a_worker_refuses_queues_and_limits_of_other_partitions(cluster, app, map_queues, start):

@@ -22,7 +22,7 @@ COMPOSE = load_yaml("compose.yaml")[0]["services"]["worker"]
 HEALTH = COMPOSE["healthcheck"]["test"][1:]
 #: The probes' path, relative to the directory that stands for the container's.
 OPTION = ("--health-socket", "health")
-SHORT_LEASE = {"strategies_stale_after": 3}
+SHORT_LEASE = {"strategies_lease": 3}
 
 pytestmark = pytest.mark.slow
 
@@ -72,7 +72,7 @@ def test_a_busy_worker_passes_also_during_a_warm_shutdown(passes, start_worker, 
     log.wait(1)
     assert all(map(passes, (STARTUP, LIVENESS, HEALTH)))
     worker.begin_shutdown()
-    lease_end = table.worker.heartbeat_at + SHORT_LEASE["strategies_stale_after"]
+    lease_end = table.worker.heartbeat_at + SHORT_LEASE["strategies_lease"]
     wait_until(lambda: table.worker.heartbeat_at > lease_end, "the job outlasts a lease")
     assert all(map(passes, (STARTUP, LIVENESS, HEALTH)))
 

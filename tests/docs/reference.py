@@ -23,7 +23,7 @@ from tests.support.worker import ROOT
 REFERENCE = ROOT / "docs" / "reference"
 MARK = "<!-- The rest is written by `python -m tests.docs.reference`. -->"
 PUBLIC_NAMES = {
-    "Setup and tenants": "setup Publication Tenant tenant current_tenant tenant_middleware publish",
+    "Setup and tenants": "setup OutgoingJob Tenant tenant current_tenant tenant_middleware publish",
     "Tasks": "limit limits_concurrency settle_cost Backoff unique debounce checkpointed checkpoint "
     "last_checkpoint lifespan fencing_token",
     "Jobs and queues": "Client JobSelector JobState Backlog",

@@ -83,7 +83,7 @@ def test_jobs_beside_a_busy_worker_and_an_idle_one(start_worker, send, log, read
 
 
 def test_the_jobs_of_a_killed_worker(app, start_worker, send, log, read_until_end, stock):
-    app.conf.update(strategies_stale_after=5, strategies_lost_job_grace=0)
+    app.conf.update(strategies_lease=5, strategies_lost_job_grace=0)
     worker = start_worker(stock=stock, slots=2)
     send("early", "jobs", "work", 600)
     send("late", "jobs", "late", 600)

@@ -307,7 +307,7 @@ def test_remote_control_is_audited_once_for_all_workers(jobs, make_worker):
 def test_a_worker_logs_a_starving_queue(clock, send, make_worker, caplog):
     send("urgent", "alerts", "work", 600)
     send("a")
-    worker = make_worker("alerts,jobs", strategies_stale_after=120)
+    worker = make_worker("alerts,jobs", strategies_lease=120)
     worker.drain()
     assert "starving" not in caplog.text
     clock.advance(61)

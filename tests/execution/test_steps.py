@@ -47,7 +47,7 @@ def test_the_job_of_a_dead_worker_runs_again_when_the_lease_has_expired(
     clock, make_worker, send, log
 ):
     send("a", "jobs", "late", 60)
-    dead, survivor = make_worker(strategies_stale_after=10), make_worker()
+    dead, survivor = make_worker(strategies_lease=10), make_worker()
     dead.drain()
     dead.die()
     runs = []

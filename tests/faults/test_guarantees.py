@@ -33,7 +33,7 @@ def test_scheduled_jobs_survive_container_kills_while_they_are_set_aside(redis, 
         worker = start(
             wait=False,  # It must die while messages are left.
             slots=4,
-            strategies_stale_after=2,
+            strategies_lease=2,
             strategies_lost_job_grace=0,
             task_annotations={"*": {"acks_late": False}},
         )
@@ -60,7 +60,7 @@ def test_scheduled_jobs_survive_container_kills_while_they_are_set_aside(redis, 
 def test_a_started_acked_job_of_a_dead_worker_fails_as_a_failed_job(
     redis, app, start, log, pool, signum
 ):
-    worker = start(pool=pool, strategies_stale_after=3, strategies_lost_job_grace=1)
+    worker = start(pool=pool, strategies_lease=3, strategies_lost_job_grace=1)
     result = app.send_task("hang", link_error=app.signature("errback"))
     log.wait(1)
     if signum:
@@ -121,7 +121,7 @@ def test_a_retry_survives_a_reconnect_while_its_queue_is_declared(
 def test_a_failure_is_reported_once_the_result_backend_is_back(redis, app, start_redis, start):
     backend = start_redis()
     backend.client.execute_command("ACL SETUSER default -@write")
-    worker = start(result_backend=backend.url, strategies_stale_after=2)
+    worker = start(result_backend=backend.url, strategies_lease=2)
     job = app.send_task("add", (1, 2))
     worker.wait_for_line("Cannot report the end of job")
     backend.client.execute_command("ACL SETUSER default +@write")
@@ -171,7 +171,7 @@ def test_a_terminated_job_whose_outcome_cannot_be_stored_is_reported_later(redis
 def test_a_worker_with_a_long_interval_keeps_its_job_over_a_restart_and_recovers_others(
     broker, start, send, log
 ):
-    settings = {"strategies_heartbeat_interval": 1, "strategies_stale_after": 4}
+    settings = {"strategies_heartbeat_interval": 1, "strategies_lease": 4}
     start(**settings)
     send("pay", "jobs", "late", 100)
     log.wait(1)
@@ -189,11 +189,11 @@ def test_a_worker_with_a_long_interval_keeps_its_job_over_a_restart_and_recovers
 def test_a_disconnected_worker_keeps_its_job_while_its_lease_lasts(
     broker, proxy, start, start_redis, send, log
 ):
-    start(broker_url=proxy.url, strategies_stale_after=3600)
+    start(broker_url=proxy.url, strategies_lease=3600)
     send("pay", "jobs", "late", 100)
     log.wait(1)
-    short_lease = start("other", strategies_stale_after=4)
-    observer = start(strategies_stale_after=2)
+    short_lease = start("other", strategies_lease=4)
+    observer = start(strategies_lease=2)
     proxy.redirect(start_redis().port)
     broker.client.client_kill_filter(_type="normal", skipme=True)
     broker.client.client_kill_filter(_type="pubsub")
@@ -228,7 +228,7 @@ def test_the_default_lease_outlasts_an_outage_of_five_seconds_but_not_a_long_one
 
 
 def test_a_suspended_worker_loses_its_lease_and_names_its_jobs_when_resumed(app, start, log):
-    app.conf.update(strategies_single_active_consumer=["jobs"], strategies_stale_after=3)
+    app.conf.update(strategies_single_active_consumer=["jobs"], strategies_lease=3)
     frozen = start()
     job = app.send_task("late", ("a", 100))
     log.wait(1)
@@ -266,7 +266,7 @@ def test_a_hard_time_limit_fires_without_redis(app, broker, start, log, signum):
 def test_retrying_coroutines_do_not_delay_time_limits_during_an_outage(
     app, broker, start, log, tmp_path
 ):
-    start(pool="asyncio", slots=3, strategies_stale_after=60)
+    start(pool="asyncio", slots=3, strategies_lease=60)
     for is_automatic in (False, True):
         app.send_task("retry_async", (str(tmp_path / "down"), is_automatic))
     result = app.send_task("hang_async", time_limit=3)

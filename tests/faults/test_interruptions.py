@@ -60,7 +60,7 @@ def test_a_lost_job_that_had_succeeded_does_not_fail_after_a_backend_outage(
     worker.end(signal.SIGKILL)
     Celery(backend=backend.url, set_as_current=False).backend.mark_as_done(job.id, None)
     backend.client.execute_command("ACL", "SETUSER", "default", "-get")
-    worker = start(result_backend=backend.url, strategies_stale_after=2)
+    worker = start(result_backend=backend.url, strategies_lease=2)
     worker.wait_for_line("Cannot report the end of job")
     backend.client.execute_command("ACL", "SETUSER", "default", "+get")
     wait_until(lambda: log.read()[1:] or not get_failure_reasons(redis), "the next attempt")

@@ -148,19 +148,19 @@ def test_crashes_count_on_while_a_job_without_a_tenant_passes_through_kombus_lis
 
 
 def test_jobs_of_a_crashed_worker_are_recovered_by_another_worker(redis, start_worker, send, log):
-    killed = start_worker(slots=2, strategies_stale_after=4)
+    killed = start_worker(slots=2, strategies_lease=4)
     send("a b", "jobs", "late", 3600)
     log.wait(2)
-    start_worker(strategies_stale_after=3600)
+    start_worker(strategies_lease=3600)
     killed.crash()
     assert log.wait(3)[2:] == ["a"]
 
 
 def test_frozen_worker_loses_its_job_and_resumes_when_thawed(redis, app, start_worker, send, log):
-    frozen = start_worker(strategies_stale_after=2, project=PROJECT)
+    frozen = start_worker(strategies_lease=2, project=PROJECT)
     app.send_task("ordered", ("a",), {"is_gated": True}, queue="jobs")
     log.wait(1)
-    other = start_worker(strategies_stale_after=2, project=PROJECT)
+    other = start_worker(strategies_lease=2, project=PROJECT)
     pids = frozen.processes()
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
@@ -181,9 +181,9 @@ def test_frozen_worker_loses_its_job_and_resumes_when_thawed(redis, app, start_w
 def test_killed_sidecar_is_restarted_without_repeating_running_jobs(
     redis, start_worker, send, log, pool
 ):
-    worker = start_worker(pool=pool, strategies_stale_after=2)
+    worker = start_worker(pool=pool, strategies_lease=2)
     start_worker(
-        "other", strategies_stale_after=2
+        "other", strategies_lease=2
     )  # This worker would recover the job if the lease expired.
     send("long", "jobs", "late", 8)
     log.wait(1)

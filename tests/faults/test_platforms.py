@@ -55,7 +55,7 @@ def test_children_of_a_killed_main_process_end_before_their_jobs_are_requeued(
 
 
 def test_a_suspended_worker_loses_its_lease_on_macos(redis, start_worker):
-    worker = start_worker(pool="threads", strategies_stale_after=3, **SETTINGS)
+    worker = start_worker(pool="threads", strategies_lease=3, **SETTINGS)
     other = start_worker(pool="threads")
     worker.process.send_signal(signal.SIGSTOP)
     other.wait_for_line(f"Worker {worker.name} has died")

@@ -79,7 +79,7 @@ def test_scheduled_jobs_survive_a_warm_shutdown_that_turns_cold(redis, start_wor
 def test_a_gevent_job_that_outlasts_the_visibility_timeout_and_the_lease_runs_once(
     app, start_worker, send, log
 ):
-    app.conf.update(broker_transport_options={"visibility_timeout": 1}, strategies_stale_after=3)
+    app.conf.update(broker_transport_options={"visibility_timeout": 1}, strategies_lease=3)
     start_worker(pool="gevent", slots=2)
     send("long", "jobs", "late", 7)
     log.wait(1)
@@ -88,7 +88,7 @@ def test_a_gevent_job_that_outlasts_the_visibility_timeout_and_the_lease_runs_on
 
 
 def test_a_lock_is_kept_through_a_long_job_and_a_pause_of_redis(app, broker, start_worker, log):
-    app.conf.update(strategies_single_active_consumer=["jobs"], strategies_stale_after=4)
+    app.conf.update(strategies_single_active_consumer=["jobs"], strategies_lease=4)
     for _ in range(2):
         start_worker(project=PROJECT)
     app.send_task("ordered", ("a", 6), ignore_result=True)
@@ -105,7 +105,7 @@ def test_a_lock_is_kept_through_a_long_job_and_a_pause_of_redis(app, broker, sta
 def test_a_worker_acquires_its_lock_and_lease_again_after_their_keys_are_deleted(
     redis, start_worker, send, log
 ):
-    worker = start_worker(strategies_single_active_consumer=["jobs"], strategies_stale_after=5)
+    worker = start_worker(strategies_single_active_consumer=["jobs"], strategies_lease=5)
     send("a")
     log.wait(1)
     wait_until(lambda: "Acquired" in worker.log(), "the worker has seen its lock")

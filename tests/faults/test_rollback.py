@@ -50,7 +50,7 @@ def test_the_backlog_does_not_wait_for_a_long_job_which_follows_with_its_checkpo
     wait_until_sorted(redis)
     worker.begin_shutdown()
     send("c", tenant="t")
-    assert Client(app).roll_back().moved == {"jobs": 2}
+    assert Client(app).rollback().moved == {"jobs": 2}
     start(stock=True, pool="solo")
     assert sorted(log.wait(4)) == ["a", "b", "c", "waits"]
 
@@ -60,7 +60,7 @@ def test_the_backlog_does_not_wait_for_a_long_job_which_follows_with_its_checkpo
         os.kill(*get_child_pids(worker), signal.SIGKILL)
     elif ending == "crash":
         worker.crash()
-        Client(app).roll_back()
+        Client(app).rollback()
     else:
         worker.process.send_signal(signal.SIGQUIT if ending == "cold shutdown" else signal.SIGKILL)
     worker.wait()
@@ -81,7 +81,7 @@ def test_the_late_acknowledged_job_of_a_killed_worker_is_handed_over(
     if is_stopping:
         stop(app, worker)
     worker.crash()
-    Client(app).roll_back()
+    Client(app).rollback()
     assert redis.client.llen("jobs") == 1
     assert not get_worker_keys(redis)
     assert not redis.client.exists("strategies:records", "strategies:messages")

@@ -59,7 +59,7 @@ def test_two_workers_run_one_job_at_a_time_in_order(redis, start_worker, jobs, l
 @pytest.mark.parametrize("kill", ["child", "main process", "container"])
 def test_order_survives_a_kill_and_fencing_tokens_increase(redis, start_worker, jobs, log, kill):
     # With such a long lease, only the closed connections can reveal the crash.
-    workers = [start_worker(slots=2, strategies_stale_after=4, **WORKER_OPTIONS) for _ in range(2)]
+    workers = [start_worker(slots=2, strategies_lease=4, **WORKER_OPTIONS) for _ in range(2)]
     if kill == "container":
         jobs([0], 6)  # Outlast the grace period, during which a new worker recovers no jobs.
         log.wait(2)
@@ -100,7 +100,7 @@ def test_stopping_worker_hands_over_after_its_running_job(redis, start_worker, j
 
 
 def test_thawed_worker_starts_no_job_out_of_order(redis, start_worker, jobs, log):
-    workers = [start_worker(strategies_stale_after=2, **WORKER_OPTIONS) for _ in range(2)]
+    workers = [start_worker(strategies_lease=2, **WORKER_OPTIONS) for _ in range(2)]
     jobs([0], 6)
     jobs([1], is_gated=True)
     jobs(range(2, 6))
@@ -123,7 +123,7 @@ def test_thawed_worker_starts_no_job_out_of_order(redis, start_worker, jobs, log
 
 def test_standby_takes_over_when_the_higher_priority_worker_dies(redis, start_worker, send, log):
     first = start_worker("jobs", "--consumer-priority", "10", slots=2)
-    second = start_worker("jobs", slots=2, strategies_stale_after=3600)
+    second = start_worker("jobs", slots=2, strategies_lease=3600)
 
     def is_on_standby():
         return [

@@ -499,8 +499,8 @@ class Lifecycle(RuleBasedStateMachine):
             assert describe(self.client.get_job(task_id, **scope)) == describe(expected)
 
 
-def get_tenant(publication):
-    return publication.args[1]
+def get_tenant(job):
+    return job.args[1]
 
 
 @pytest.mark.timeout(600 + 5 * SEQUENCES)
@@ -512,7 +512,7 @@ def test_each_call_does_what_the_table_says(app, clock, kind):
     app.conf.update(
         task_queues=[Queue(name, routing_key=name) for name in QUEUES],
         strategies_keep_succeeded=100,
-        strategies_stale_after=2,
+        strategies_lease=2,
         strategies_lost_job_grace=0,
         strategies_max_deliveries=0,
     )

@@ -157,7 +157,9 @@ MUTATIONS = {
     "failed-job-keeps-unique-key": Mutation(
         "broker/lua/finished/_failed_jobs.lua", "hooks.notify('on_ended', reservation, true)"
     ),
-    "old-job-frees-newer-key": Mutation("unique/lua/_unique.lua", "'token') == token", "'token')"),
+    "old-job-frees-newer-key": Mutation(
+        "deduplication/lua/_unique.lua", "'token') == token", "'token')"
+    ),
     "burst-builds-up-in-backoff": Mutation(
         "broker/lua/limits/_limits.lua",
         "backoff_until + interval_ms * (burst - 1)",

@@ -10,7 +10,7 @@ from typing import Any
 import redis
 from celery import Celery, Task, chain, chord, group
 
-from celery_strategies import Publication
+from celery_strategies import OutgoingJob
 
 URL = os.environ["TEST_BROKER_URL"]
 
@@ -22,11 +22,11 @@ app.conf.update(
 )
 
 
-def fair_share(publication: Publication) -> Any:
+def fair_share(job: OutgoingJob) -> Any:
     """Return the ``tenant`` argument, or an invalid tenant for the ``invalid_tenant`` task."""
-    if publication.task.endswith("invalid_tenant"):
+    if job.task.endswith("invalid_tenant"):
         return 3.5
-    return publication.argument("tenant")
+    return job.argument("tenant")
 
 
 @app.task(bind=True)

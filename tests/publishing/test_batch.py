@@ -14,7 +14,7 @@ from tests.support.redis_server import RedisServer
 
 
 def test_batch_uses_one_push_per_list_and_matches_delay(app: Celery, redis: RedisServer) -> None:
-    app.conf.strategies_fair_share = lambda publication: publication.args[0]
+    app.conf.strategies_fair_share = lambda job: job.args[0]
     work = app.tasks["work"]
     work.delay("a")  # Connect before counting commands.
     redis.client.config_resetstat()

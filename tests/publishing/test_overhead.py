@@ -15,7 +15,7 @@ from celery_strategies import limit, tenant
 CONFS = {
     "strategy": {"strategies_strategy": "round_robin"},
     "headers": {"strategies_fair_share": True},
-    "resolver": {"strategies_fair_share": lambda publication: publication.argument("x")},
+    "resolver": {"strategies_fair_share": lambda job: job.argument("x")},
     "groups": {"strategies_group_mode": "fifo", "strategies_group_key": lambda _: "a"},
     "limits": {"strategies_limits": {"tasks": {"add": {"to": 1}}}},
     "other_levels": {"strategies_priority_levels": {"others": 3}},

@@ -14,16 +14,16 @@ from celery.exceptions import SoftTimeLimitExceeded
 from django.utils.functional import SimpleLazyObject
 from kombu import Queue
 
-from celery_strategies import NO_TENANT, FairShareError, ImproperlyConfigured, Publication
+from celery_strategies import NO_TENANT, FairShareError, ImproperlyConfigured, OutgoingJob
 from celery_strategies.publishing import validation
 from tests.publishing.conftest import Broker
 
 MakeApp = Callable[..., Celery]
 
 
-def get_first_argument(publication: Publication) -> Any:
+def get_first_argument(job: OutgoingJob) -> Any:
     """Use the job's first argument as its tenant."""
-    return publication.argument("x")
+    return job.argument("x")
 
 
 def run_job(app: Celery, publish: Callable[[], object], **headers: Any) -> None:
@@ -79,7 +79,7 @@ def test_resolver_sets_tenant_and_weight(
 def test_strict_mode_raises_for_an_invalid_resolver_result(
     broker: Broker, make_app: MakeApp, value: Any, requirement: str
 ) -> None:
-    def fair_share(_: Publication) -> Any:
+    def fair_share(_: OutgoingJob) -> Any:
         if isinstance(value, Exception):
             raise value
         return value
@@ -150,14 +150,14 @@ def test_repeated_errors_are_logged_once_per_interval(
 
 
 def test_resolver_receives_the_publication(broker: Broker, make_app: MakeApp) -> None:
-    publications: list[Publication] = []
+    publications: list[OutgoingJob] = []
     app = make_app(strategies_fair_share=publications.append, strategies_priority_levels=3)
     given = {"plan": "free"}
     result = app.tasks["add"].apply_async((1,), {"y": 2}, headers=given)
     app.send_task("add", exchange="news", routing_key="sport", priority=2)
 
     first, second = publications
-    assert first == Publication("add", result.id, (1,), {"y": 2}, "celery", 1, given, app)
+    assert first == OutgoingJob("add", result.id, (1,), {"y": 2}, "celery", 1, given, app)
     assert [first.argument(name) for name in "xyz"] == [1, 2, None]
     assert (second.queue, second.priority) == (None, 2)
 
@@ -286,7 +286,7 @@ def test_job_is_published_with_a_weight_of_any_type(broker: Broker, make_app: Ma
 
 
 def test_soft_time_limit_propagates_to_the_publishing_task(make_app: MakeApp) -> None:
-    def interrupted(_: Publication) -> None:
+    def interrupted(_: OutgoingJob) -> None:
         raise SoftTimeLimitExceeded
 
     with pytest.raises(SoftTimeLimitExceeded):

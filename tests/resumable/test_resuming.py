@@ -535,7 +535,7 @@ def test_a_reset_ends_the_backoff_of_a_job_that_keeps_its_lock(task, clock, make
     result, worker = long.delay(), make_worker()
     worker.run_for(clock, 3)
     assert result.state == "RETRY"
-    command("limit --task api --reset")
+    command("set-limit --task api --reset")
     worker.run_for(clock, 2)
     assert result.state == "SUCCESS"
 
@@ -738,7 +738,7 @@ def test_a_job_keeps_its_lock_from_one_that_is_paused_too(park, clock, make_work
 
 def test_a_job_that_has_lost_only_a_place_among_several_resumes(park, clock, make_worker, command):
     order = park(limit(to=2, name="api"), limit(to=1, key=lambda: "account"))
-    command("limit --task api --to 1")
+    command("set-limit --task api --to 1")
     pass_time(make_worker("high"), clock, 20)
     make_worker().drain()
     assert "".join(order) == "abbbaa"

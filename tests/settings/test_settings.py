@@ -86,9 +86,9 @@ def test_valid_values_are_normalized(name: str, value: Any, expected: Any) -> No
         ("pool", "strategies", "must be one of prefork, threads, solo, asyncio, gevent"),
         ("polling_interval", 0, "must be a number of seconds from 0.001 to 60"),
         ("polling_interval", math.nan, "must be a number of seconds from 0.001 to 60"),
-        ("stale_after", 1, "must be a number of seconds from 2 to 3600"),
+        ("lease", 1, "must be a number of seconds from 2 to 3600"),
         ("heartbeat_interval", 0.1, "must be a number of seconds from 0.5 to 10"),
-        ("heartbeat_interval", 8.0, "must be at most a quarter of strategies_stale_after (30)"),
+        ("heartbeat_interval", 8.0, "must be at most a quarter of strategies_lease (30)"),
         ("max_deliveries", -1, "must be an integer of at least 0"),
         ("single_active_consumer", "orders", "must be a list of queue names"),
         ("fair_share", 1, "must be a callable or an import path"),
@@ -166,7 +166,7 @@ def test_invalid_entries_and_conflicts_are_reported(conf: dict[str, Any], messag
 def test_import_paths_are_resolved_from_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "their_tenancy.py").write_text("def tenant(publication):\n    return 'acme'\n")
+    (tmp_path / "their_tenancy.py").write_text("def tenant(job):\n    return 'acme'\n")
     monkeypatch.chdir(tmp_path)
     for path in ("their_tenancy:tenant", "their_tenancy.tenant"):
         function = load_settings({"strategies_fair_share": path}).fair_share

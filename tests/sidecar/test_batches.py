@@ -74,7 +74,7 @@ def test_many_tenants_are_unblocked_over_many_turns(fleet, run_turn):
 def test_a_large_worker_is_recovered_over_many_turns(fleet, run_turn):
     fleet.publish("a*600", "other")
     fleet.fetch(600, "other")
-    fleet.heartbeat("worker", stale_after=0)
+    fleet.heartbeat("worker", lease=0)
     wait_until(
         lambda: run_turn() or fleet.client.llen("other") == 600, "all are requeued", interval=0
     )
@@ -84,7 +84,7 @@ def test_hundreds_of_dead_workers_are_recovered_a_hundred_at_a_time(clock, fleet
     """The clock is stopped. If a batch took over a second, the survivor would grant the others a new grace period."""
     fleet.heartbeat("survivor")
     for number in range(250):
-        fleet.heartbeat(f"dead {number}", stale_after=1)
+        fleet.heartbeat(f"dead {number}", lease=1)
     fleet.client.zadd("strategies:workers", {f"dead {number}": 0 for number in range(250)})
     clock.advance(1)  # The grace period of a new worker.
     counts = []

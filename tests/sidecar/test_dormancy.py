@@ -202,7 +202,7 @@ def test_an_idle_slot_fetches_once_after_a_job_and_after_a_lost_connection(start
                     idle.step(index)
         return count
 
-    idle = start(strategies_stale_after=3600)
+    idle = start(strategies_lease=3600)
     count_fetches(10)
     assert count_fetches(100) == 0
     send("a")

@@ -12,7 +12,7 @@ from celery import Celery
 from selenium.webdriver import Chrome
 
 from celery_strategies.admin.checks import doctor
-from celery_strategies.broker.models import QueueOptions, QueueSpec, RaisedError, WorkerInfo
+from celery_strategies.broker.models import ExceptionDetails, QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.broker.store import Store
 from celery_strategies.stats.models import Usage, UsageByTenant
 from celery_strategies.web import cache, create_app
@@ -100,9 +100,9 @@ def fail_next(store: Store) -> Callable[..., None]:
     """Make the next job of a queue fail, without a worker: ``fail_next("ValueError", "bad input")``."""
 
     def fail(error: str, reason: str = "", queue: str = "jobs") -> None:
-        store.heartbeat("failing", WorkerInfo("failing", stale_after=120))
+        store.heartbeat("failing", WorkerInfo("failing", lease=120))
         reservation = store.fetch("failing", 0, [QueueSpec(queue)])
-        store.keep_failed(reservation.tag, RaisedError(error, reason, f"Traceback: {reason}"))
+        store.keep_failed(reservation.tag, ExceptionDetails(error, reason, f"Traceback: {reason}"))
         store.unregister("failing")
 
     return fail

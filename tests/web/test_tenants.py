@@ -39,7 +39,7 @@ def test_the_first_overview_names_the_heavy_tenant_and_the_remedy(crowd, client)
     client.http.application.config["APP_OPTION"] = "proj"
     text = client.read()
     assert "acme holds 3 of 4 slots in jobs, while bolt has waited 5.0 s" in text
-    assert "celery -A proj strategies limit --queue jobs --tenant acme --to 50%" in text
+    assert "celery -A proj strategies set-limit --queue jobs --tenant acme --to 50%" in text
     assert re.search(r"acme - - 3 0 .* bolt - - 1 1 5.0 s Needs attention", text)
     [url] = re.findall(r'hx-get="./(control\?action=limit.*?)"', client.get("").text)
     assert 'value="50%"' in client.get(html.unescape(url)).text
@@ -52,12 +52,12 @@ def test_the_pages_of_tenants_say_who_is_crowding_now(crowd, client):
     ]
     text = client.read("tenant?name=acme")
     assert "acme holds 3 of 4 slots in jobs, while bolt has waited 5.0 s" in text
-    assert "celery strategies limit --queue jobs --tenant acme --to 50%" in text
+    assert "celery strategies set-limit --queue jobs --tenant acme --to 50%" in text
     assert "acme holds" not in client.read("tenant?name=bolt")
 
 
 def test_no_limit_offers_to_resume_one_queue_during_a_pause_in_all(crowd, client, command):
-    command("limit --queue jobs --tenant acme --to 2")
+    command("set-limit --queue jobs --tenant acme --to 2")
     command("pause --tenant acme")
     rows = client.read_rows("limits")
     assert [row.endswith("Resume in all queues") for row in rows] == [True, True]

@@ -56,11 +56,11 @@ def test_rollback_hands_the_jobs_of_the_last_strategies_worker_to_stock_workers(
 ):
     send("first", task="late")
     send("abandoned", "jobs", "late", 60)
-    ours = start_worker(pool=pool, strategies_stale_after=2)
+    ours = start_worker(pool=pool, strategies_lease=2)
     log.wait(3)
     ours.crash()
     start_worker(stock=True)
     with closing(Client(app)) as client:
         wait_until(lambda: not client.get_snapshot().queues["jobs"].consumers, "the lease ends")
-        client.roll_back()
+        client.rollback()
     assert log.wait(4) == ["first", "first done", "abandoned", "abandoned"]

@@ -64,7 +64,7 @@ class Crowding:
     slots: int
     #: The longest wait is first.
     waiters: list[Waiter]
-    #: The options of ``limit`` that would leave room for them, such as ``{"to": "50%"}``. None if no limit would.
+    #: The options of ``set-limit`` that would leave room for them, such as ``{"to": "50%"}``. None if no limit would.
     limit: dict[str, str] | None
     #: Whether it already has a limit that is lower than what it holds.
     is_limited: bool = False
@@ -94,7 +94,7 @@ class Crowding:
         # A terminal would show another name than the real one, or obey its control characters.
         if self.limit is None or not (self.queue + self.tenant).isprintable():
             return None
-        return build_command("limit", queue=self.limit_queue, tenant=self.tenant, **self.limit)
+        return build_command("set-limit", queue=self.limit_queue, tenant=self.tenant, **self.limit)
 
     @property
     def hint(self) -> str:

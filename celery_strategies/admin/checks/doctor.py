@@ -25,7 +25,7 @@ from celery_strategies.broker.constants import SMALL_BACKLOG
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.operations import diagnostics, queries
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
-from celery_strategies.broker.operations.workers import Worker
+from celery_strategies.broker.operations.workers import RegisteredWorker
 from celery_strategies.broker.probe import UnsupportedServer, probe_server
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.broker.refusals import describe_refusal
@@ -213,7 +213,7 @@ def _check_connections(
             yield Finding.warning("connections", message, MAX_CLIENTS_HINT)
 
 
-def _estimate_connections(app: Celery, worker: Worker) -> int:
+def _estimate_connections(app: Celery, worker: RegisteredWorker) -> int:
     """Return how many connections a busy worker needs whose jobs publish others. See ``docs/operate/redis.md``."""
     own_tasks = (task for name, task in app.tasks.items() if not name.startswith("celery."))
     has_results = not app.conf.task_ignore_result or any(

@@ -80,7 +80,7 @@ def check_failures(snapshot: Snapshot) -> Iterator[Finding]:
                 message += f", of which no worker could run {queue.failed_not_run:,}"
             if queue.failed_dropped:
                 message += f", and the retention has dropped {queue.failed_dropped:,} more"
-            hint = build_command("jobs errors", queue=queue.name)
+            hint = build_command("jobs failures", queue=queue.name)
             yield Finding.warning("failed jobs", message, hint, queue=queue.name, state="failed")
     for task in snapshot.tasks.values():
         if task.only_retries:

@@ -24,7 +24,7 @@ from celery_strategies.broker.constants import DERIVED_ID_PREFIX, TERMINATE_COMM
 from celery_strategies.broker.models import CancelEffect, CancelledJob, DeliveryTag, HistorySettings
 from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.broker.operations.editing import Edit, cancel_jobs
-from celery_strategies.broker.operations.workers import Worker, get_workers
+from celery_strategies.broker.operations.workers import RegisteredWorker, get_workers
 from celery_strategies.execution.cancellation import announce_cancellation, store_cancellation
 from celery_strategies.execution.failures import get_private_tasks, read_request
 from celery_strategies.partitions import PartitionStore
@@ -61,7 +61,7 @@ class Cancellation(Operation):
         super().__init__(app, store, actor, "cancel", selector, UNFINISHED_STATES, **details)
         self._terminate = terminate
         self._reporter = Reporter(app, self.warnings)
-        self._workers: dict[str, Worker] = {}
+        self._workers: dict[str, RegisteredWorker] = {}
         #: The cancelled jobs that were running, by their fingerprint.
         self._running: dict[str, Job] = {}
         #: The fingerprints of the jobs that have moved, or have published their successor, during the last search.
@@ -232,7 +232,7 @@ class Cancellation(Operation):
         worker = self._get_worker(job)
         return worker.pool if worker else None
 
-    def _get_worker(self, job: Job) -> Worker | None:
+    def _get_worker(self, job: Job) -> RegisteredWorker | None:
         """Return the worker of a running job, unless that is a stock worker."""
         if _is_on_stock_worker(job):
             return None

@@ -43,12 +43,16 @@ from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader, StoredJob, parse_envelope
 from celery_strategies.broker.operations.limits import get_overrides
 from celery_strategies.broker.operations.queries import JobList
-from celery_strategies.broker.operations.workers import Worker, get_worker_name, get_workers
+from celery_strategies.broker.operations.workers import (
+    RegisteredWorker,
+    get_worker_name,
+    get_workers,
+)
 from celery_strategies.broker.queues import build_queue_options
+from celery_strategies.deduplication.models import UniqueClaim
+from celery_strategies.deduplication.store import get_key
 from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import read_settings
-from celery_strategies.unique.models import UniqueClaim
-from celery_strategies.unique.store import get_key
 from celery_strategies.utils import batched
 
 #: Subqueues whose lengths one pipeline reads.
@@ -242,7 +246,7 @@ class StoreSearch:
         return queries.get_queue_options(self.store)
 
     @cached_property
-    def workers(self) -> list[Worker]:
+    def workers(self) -> list[RegisteredWorker]:
         """All registered workers."""
         return get_workers(self.store, self.now)
 
@@ -485,7 +489,7 @@ class StoreSearch:
         )
         if claim and job.state not in FINISHED_STATES and (key := get_key(self.store, claim)):
             return replace(
-                job, unique=claim.mode, merged_calls=key.calls, eta=key.due_at or job.eta
+                job, unique_mode=claim.mode, merged_calls=key.calls, eta=key.due_at or job.eta
             )
         return job
 

@@ -8,9 +8,9 @@ from celery_strategies.broker.models.cancellations import (
 )
 from celery_strategies.broker.models.failures import (
     Disposal,
-    Failure,
+    ExceptionDetails,
     FailureCause,
-    RaisedError,
+    PendingReport,
     Retention,
 )
 from celery_strategies.broker.models.ids import (

@@ -32,7 +32,7 @@ class Disposal(Enum):
     DELETE_ARGUMENTS = "delete_arguments"
 
 
-class Failure(NamedTuple):
+class PendingReport(NamedTuple):
     """A failed job that a slot has claimed, to take Celery's failure path for it."""
 
     queue: str
@@ -50,7 +50,7 @@ class Failure(NamedTuple):
     fetched_at: float
 
 
-class RaisedError(NamedTuple):
+class ExceptionDetails(NamedTuple):
     """The exception with which a job has failed."""
 
     #: The name of its class.

@@ -31,7 +31,7 @@ class WorkerInfo:
     #: Whether the worker may take single active consumer locks, and its consumer priority counts.
     is_candidate: bool = True
     #: The duration of the worker's lease, in seconds.
-    stale_after: float = 10
+    lease: float = 10
     #: Seconds after the lease for which the worker's started jobs are not yet reported as lost.
     lost_job_grace: float = 0
     #: In seconds.
@@ -62,7 +62,7 @@ class WorkerInfo:
     @property
     def dormant_interval(self) -> float:
         """Seconds between two heartbeats while the worker is dormant."""
-        return max(self.heartbeat_interval, min(self.stale_after / 4, MAX_DORMANT_INTERVAL))
+        return max(self.heartbeat_interval, min(self.lease / 4, MAX_DORMANT_INTERVAL))
 
     def encode(self) -> str:
         """Return the description as JSON."""

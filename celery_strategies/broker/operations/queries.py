@@ -159,7 +159,7 @@ def get_pause_end(store: Store, seconds: object) -> int:
     if seconds is None:
         return INDEFINITELY
     if not is_number(seconds) or not seconds > 0:
-        raise ValueError(f"seconds = {seconds!r}: must be a positive number")
+        raise ValueError(f"duration = {seconds!r}: must be a positive number of seconds")
     return round(min(INDEFINITELY, 1000 * (get_time(store) + seconds)))
 
 

@@ -23,7 +23,7 @@ class RunningJob(StoredReservation):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Worker(WorkerInfo):
+class RegisteredWorker(WorkerInfo):
     """A worker as of its last heartbeat."""
 
     id: str
@@ -42,7 +42,7 @@ class Worker(WorkerInfo):
         return "alive" if self.ready else "starting"
 
 
-def get_workers(store: Store, now: float) -> list[Worker]:
+def get_workers(store: Store, now: float) -> list[RegisteredWorker]:
     """Return all registered workers, including dead ones that are not yet recovered."""
     keys = store.keys
     workers = []
@@ -50,7 +50,7 @@ def get_workers(store: Store, now: float) -> list[Worker]:
         worker_id, lease_expiry = member.decode(), float(score) / 1000
         fields = dict(store.scan_items("HSCAN", keys.worker(worker_id)))
         info = WorkerInfo.parse(fields[b"info"]) if b"info" in fields else WorkerInfo(worker_id)
-        lease_ms = float(fields.get(b"lease_ms") or 1000 * info.stale_after)
+        lease_ms = float(fields.get(b"lease_ms") or 1000 * info.lease)
         is_alive = now < lease_expiry and b"missing" not in fields
         held = [StoredReservation.parse(fields[slot]) for slot in fields if slot.isdigit()]
         jobs = [
@@ -63,7 +63,7 @@ def get_workers(store: Store, now: float) -> list[Worker]:
             for each in held
         ]
         workers.append(
-            Worker(
+            RegisteredWorker(
                 **vars(info),
                 id=worker_id,
                 last_heartbeat=lease_expiry - lease_ms / 1000,
@@ -88,7 +88,7 @@ def _parse_task_names(encoded: bytes) -> frozenset[str]:
 
 
 def count_slots(
-    workers: Iterable[Worker], options: Mapping[str, QueueOptions]
+    workers: Iterable[RegisteredWorker], options: Mapping[str, QueueOptions]
 ) -> Counter[str | None]:
     """Return the slots of each queue, and under None of all with tenants, as ``_slots.lua`` counts them."""
     slots, highest = Counter[str | None](), dict[str, float]()

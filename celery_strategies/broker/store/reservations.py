@@ -15,14 +15,14 @@ from celery_strategies.broker.models import (
     DeliveryTag,
     Disposal,
     Envelope,
-    Failure,
+    ExceptionDetails,
     FailureCause,
     HistorySettings,
     JobRecord,
     LimitId,
+    PendingReport,
     Placement,
     QueueSpec,
-    RaisedError,
     RecordState,
     RequeueReason,
     Reservation,
@@ -282,7 +282,7 @@ class ReservationOperations(BaseStore):
     def keep_failed(
         self,
         tag: DeliveryTag,
-        error: RaisedError,
+        error: ExceptionDetails,
         stats_entry: bytes = b"",
         *,
         with_arguments: bool = True,
@@ -295,7 +295,9 @@ class ReservationOperations(BaseStore):
         arguments = (reason, FailureCause.REPORTED.value, 1, name, traceback, stats_entry)
         return bool(self.run_script("fail_job", tag.encode(), *arguments, int(with_arguments)))
 
-    def claim_report(self, queues: Iterable[str], claim_ms: int) -> Failure | CancelledJob | None:
+    def claim_report(
+        self, queues: Iterable[str], claim_ms: int
+    ) -> PendingReport | CancelledJob | None:
         """Claim a failed or cancelled job that Celery has not been told of. Each new claim lasts twice as long."""
         # Before the call, so that a slow reply cannot make the fetch seem later than it was.
         now = time.time()
@@ -306,7 +308,7 @@ class ReservationOperations(BaseStore):
         if record.state is RecordState.UNREPORTED:
             return CancelledJob.from_record(record)
         failure = record.fields["failure"]
-        return Failure(
+        return PendingReport(
             record.fields["queue"],
             record.reference,
             record.tag,
@@ -320,7 +322,7 @@ class ReservationOperations(BaseStore):
 
     def confirm_report(
         self,
-        job: Failure | CancelledJob,
+        job: PendingReport | CancelledJob,
         disposal: Disposal = Disposal.KEEP,
         history: HistorySettings | None = None,
     ) -> None:

@@ -87,7 +87,7 @@ def _apply(client: Client, action: str, target: dict[str, Any]) -> Change:
     """Call the action's method with the fields of the dialog."""
     if action == "pause":
         duration = _get_field("duration")
-        return client.pause(seconds=parse_duration(duration) if duration else None, **target)
+        return client.pause(duration=parse_duration(duration) if duration else None, **target)
     if action == "resume":
         return client.resume(**target)
     if action == "weight":

@@ -57,7 +57,7 @@ def test_a_limit_changes_while_jobs_wait(app, send, make_worker, log, command):
     worker.drain()
     assert re.search("^work +1 +1 +3$", command("limits"), re.MULTILINE)
     assert log.read() == ["a"]
-    command("limit --task work --to 3")
+    command("set-limit --task work --to 3")
     worker.drain()
     assert log.read() == ["a", "b", "c"]
     assert "must be an integer of at least 1" in worker.control("limit", task="work", to=0)["error"]
@@ -115,7 +115,7 @@ def test_a_busy_worker_with_rare_heartbeats_still_promotes_throttled_jobs(
     worker = make_worker(
         "jobs,bulk",
         strategies_heartbeat_interval=10,
-        strategies_stale_after=40,
+        strategies_lease=40,
         strategies_fair_share=True,
         strategies_limits={"tenants": {"acme": {"rate": "2/s"}}},
     )

@@ -49,7 +49,7 @@ def test_a_limit_follows_added_and_cancelled_consumers(send, make_worker, log):
 
 def test_operators_see_the_percentage_and_its_value(app, command, send, make_worker):
     worker = make_worker("exports", slots=4)
-    assert "concurrency 75%" in command("limit --queue exports --to 75%")
+    assert "concurrency 75%" in command("set-limit --queue exports --to 75%")
     send("e1 e2 e3", "exports", "work", 3600)
     send("e4", "exports", task_id="last")
     worker.drain()

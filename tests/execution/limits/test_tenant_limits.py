@@ -36,12 +36,12 @@ def test_each_tenant_has_the_limit_in_all_queues_and_jobs_without_one_share_it(
     send_all("a3", "other")
     make_worker("jobs,other", slots=6).drain()
     assert sorted(log.read()) == ["a1", "b1", "n1"]
-    command("limit --task work[a] --to 3")
-    command("limit --task work[] --to 2")
+    command("set-limit --task work[a] --to 3")
+    command("set-limit --task work[] --to 2")
     make_worker("jobs,other", slots=6).drain()
     assert sorted(log.read()) == ["a1", "a2", "a3", "b1", "n1", "n2"]
-    command("limit --task work[later] --to 3")
-    assert "did you mean work[" in command("limit --task work --to 3", exit_code=1)
+    command("set-limit --task work[later] --to 3")
+    assert "did you mean work[" in command("set-limit --task work --to 3", exit_code=1)
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 -- The result is kept in the worker's hash as its `registration`, on which later heartbeats rely:
 --   digest, revision, expires_at  it holds for this description of the worker and this revision, until a time (ms)
 --   preferred                     and while these workers, behind which this one stands by, send heartbeats
---   stale_after_ms, interval_ms   the worker's lease, and its heartbeat interval
+--   lease_ms, interval_ms   the worker's lease, and its heartbeat interval
 --   standby                       the queues on which it is a standby
 --   single_active                 its queues with a single active consumer
 --   competitors                   the most other consumers that any of its queues has
@@ -154,7 +154,7 @@ local function choose_lease(info, single_active)
   for _, queue in ipairs(info.queues) do
     is_awaited = is_awaited or has_standby(queue, info.consumer_priority)
   end
-  return is_awaited and tonumber(info.short_lease) or info.stale_after
+  return is_awaited and tonumber(info.short_lease) or info.lease
 end
 
 -- Register a worker for its queues. `request` has the digest, encoded_info and options of heartbeat.lua, and whether
@@ -191,7 +191,7 @@ function registration.register(worker_id, request)
     -- The reply may be lost, so the worker must ask again until the queues are unblocked.
     expires_at = #queues_to_unblock == 0 and clock.now_ms + math.min(MAX_TTL_MS, ttl_ms) or 0,
     preferred = preferred,
-    stale_after_ms = math.floor(choose_lease(info, single_active) * 1000),
+    lease_ms = math.floor(choose_lease(info, single_active) * 1000),
     interval_ms = interval_ms,
     standby = standby,
     single_active = single_active,

@@ -75,7 +75,7 @@ end
 -- Record this heartbeat, and return whether the worker may recover others. Whatever has delayed this worker's heartbeat
 -- may have delayed theirs, so they get a grace period as long as the delay, up to one lease.
 local function renew_lease(interval_ms)
-  local lease_ms = registration.stale_after_ms
+  local lease_ms = registration.lease_ms
   grace_until = (silence_ms or 0) >= 0 and tonumber(grace_until) or 0
   if missed_heartbeat and (silence_ms or 0) > 0 then
     grace_until = math.max(grace_until, now + math.min(silence_ms, lease_ms))
@@ -116,7 +116,7 @@ local function find_stale_workers(interval_ms)
     -- After a step of the clock, a worker with a long interval needs longer than the grace period for its heartbeat.
     local its_interval_ms = tonumber(call('HGET', keys.worker(id), 'interval_ms')) or 0
     local info = workers.get_info(id)
-    local lease_ms = math.min(tonumber(call('HGET', keys.worker(id), 'lease_ms')) or 0, registration.stale_after_ms)
+    local lease_ms = math.min(tonumber(call('HGET', keys.worker(id), 'lease_ms')) or 0, registration.lease_ms)
     local has_had_time = now >= (tonumber(joined_at) or 0) + lease_ms
     if has_had_time and now >= grace_until + its_interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS then
       stale[id] = info.name or id

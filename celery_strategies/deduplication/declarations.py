@@ -9,9 +9,9 @@ from typing import Any, Literal, NamedTuple, overload
 
 from celery import Celery
 
+from celery_strategies.deduplication.models import UniqueMode
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.publishing.declarations import Target, build_decorator, validate_wrappers
-from celery_strategies.unique.models import UniqueMode
 from celery_strategies.upstream import patches
 from celery_strategies.utils import is_number, to_seconds
 

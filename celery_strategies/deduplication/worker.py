@@ -11,12 +11,12 @@ from celery.worker.request import Request
 
 from celery_strategies.broker.models import TaskLimit
 from celery_strategies.consumer.outcomes import Outcome, Throttled
+from celery_strategies.deduplication.models import AWAITED_HEADER, UniqueClaim
+from celery_strategies.deduplication.publisher import has_readable_results, has_result
+from celery_strategies.deduplication.store import await_result, start_unique
 from celery_strategies.execution.admission import Call
 from celery_strategies.execution.delivery import TaskDelivery
 from celery_strategies.settings import LimitRule
-from celery_strategies.unique.models import AWAITED_HEADER, UniqueClaim
-from celery_strategies.unique.publisher import has_readable_results, has_result
-from celery_strategies.unique.store import await_result, start_unique
 from celery_strategies.upstream import worker as upstream
 
 logger = get_logger(__name__)

@@ -8,11 +8,11 @@ import pytest
 from celery import chord
 
 from celery_strategies import Backoff, checkpoint, debounce, unique
+from tests.deduplication.project import register_tasks
 from tests.support.records import get_records
 from tests.support.waiting import wait_until
-from tests.unique.project import register_tasks
 
-PROJECT = "tests.unique.project"
+PROJECT = "tests.deduplication.project"
 
 
 @pytest.fixture

@@ -26,12 +26,12 @@ from celery_strategies.broker.constants import (
     UNRESOLVED_HEADER,
 )
 from celery_strategies.broker.publish import choose_prefix, run_script
+from celery_strategies.deduplication.declarations import UNIQUE_ATTRIBUTE, UniqueDeclaration
+from celery_strategies.deduplication.models import AWAITED_HEADER, UniqueClaim, UniqueMode
 from celery_strategies.errors import UniqueKeyError, truncate_line
 from celery_strategies.publishing.batch import copy_result, current_batch
 from celery_strategies.publishing.declarations import get_declaration, get_signature
 from celery_strategies.settings import read_settings
-from celery_strategies.unique.declarations import UNIQUE_ATTRIBUTE, UniqueDeclaration
-from celery_strategies.unique.models import AWAITED_HEADER, UniqueClaim, UniqueMode
 from celery_strategies.upstream import app as upstream
 from celery_strategies.upstream.app import stores_results
 

@@ -18,9 +18,9 @@ from celery_strategies.admin import Client, JobSelector
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import FailureCause, RequeueReason
-from celery_strategies.unique.models import UniqueClaim
-from celery_strategies.unique.stock import release_unique
-from celery_strategies.unique.store import await_result
+from celery_strategies.deduplication.models import UniqueClaim
+from celery_strategies.deduplication.stock import release_unique
+from celery_strategies.deduplication.store import await_result
 from tests.admin import conftest as admin_fixtures
 
 store, fake_worker = admin_fixtures.store, admin_fixtures.fake_worker
@@ -205,7 +205,7 @@ def end_by_revoke(jobs, web1, redis, job_id):
 
 def end_by_rollback(jobs, web1, redis, job_id):
     jobs.store.unregister("web1")
-    Client(jobs.app).roll_back("jobs")
+    Client(jobs.app).rollback("jobs")
 
 
 def end_by_lost_worker(jobs, web1, redis, job_id):
@@ -350,7 +350,7 @@ def test_debounced_calls_share_a_job_that_shows_the_last_arguments(
 def test_a_rollback_hands_over_the_last_arguments(declare, jobs, redis):
     sync = declare(debounce(60, key=lambda *_: 1))
     first, _ = sync.delay("old").id, sync.delay("new")
-    Client(jobs.app).roll_back("jobs")
+    Client(jobs.app).rollback("jobs")
     headers = json.loads(redis.client.lindex("jobs", 0))["headers"]
     assert (headers["id"], headers["root_id"], headers["argsrepr"]) == (first, first, "('new',)")
 
@@ -403,7 +403,7 @@ def test_a_call_that_came_after_its_job_was_left_to_stock_workers_is_a_new_job(
     sync.delay("old")
     jobs.run_now(JobSelector())
     sync.delay("new")
-    Client(app).roll_back("jobs")
+    Client(app).rollback("jobs")
     queued = [json.loads(raw)["headers"]["argsrepr"] for raw in redis.client.lrange("jobs", 0, -1)]
     assert (queued, get_unique_keys(redis)) == (["('new',)", "('old',)"], [])
 
