@@ -84,7 +84,10 @@ __all__ = (
 
 #: Names that most producers do not need, and their modules. They are imported on first use.
 _LAZY_IMPORTS = {
-    **dict.fromkeys(("Backlog", "Client", "JobSelector", "JobState"), "celery_strategies.admin"),
+    "Backlog": "celery_strategies.admin",
+    "Client": "celery_strategies.admin",
+    "JobSelector": "celery_strategies.admin",
+    "JobState": "celery_strategies.admin",
     "Backoff": "celery_strategies.execution.backoff",
     "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
     "checkpoint": "celery_strategies.resumable.checkpoints",
@@ -96,7 +99,9 @@ _LAZY_IMPORTS = {
 }
 
 
-def setup(app: Celery, *, tenant: Callable[[Any], object] | str | bool | None = None) -> None:
+def setup(
+    app: Celery, *, tenant: Callable[[OutgoingJob], object] | str | bool | None = None
+) -> None:
     """Turn on fair share, with `strategies_strategy = "least_busy"` and `strategies_fair_share_by = "time"`.
 
     These are defaults, which the app's configuration overrides. Call this where the app is created, before or after
@@ -124,10 +129,13 @@ def setup(app: Celery, *, tenant: Callable[[Any], object] | str | bool | None = 
         app.on_after_configure.connect(lambda **_: app.conf.update(changes), weak=False)
 
 
-def __getattr__(name: str) -> object:
-    if name in _LAZY_IMPORTS:
-        return getattr(import_module(_LAZY_IMPORTS[name]), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+# A type checker that saw this function would accept any misspelled import.
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        if name in _LAZY_IMPORTS:
+            return getattr(import_module(_LAZY_IMPORTS[name]), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 patches.install()

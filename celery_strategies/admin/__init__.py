@@ -1,9 +1,8 @@
 """The Python API for inspecting and controlling queues. The commands and the dashboard are built on it.
 
-Its entry point is :class:`Client`, which returns typed values and prints nothing.
+Its entry point is `Client`, which returns typed values and prints nothing. Only the names in `__all__` are public.
 """
 
-from celery_strategies.admin.checks.doctor import check_jobs, run_checks
 from celery_strategies.admin.client import Client
 from celery_strategies.admin.explain import Explanation, FetchStep, JobNotFoundError, Reason
 from celery_strategies.admin.models import (
@@ -21,27 +20,11 @@ from celery_strategies.admin.models import (
 )
 from celery_strategies.admin.removal import RemovalResult
 from celery_strategies.admin.rollback import RollbackResult
-from celery_strategies.admin.snapshot import JobState, Snapshot
-from celery_strategies.broker.models import Backlog, Retention, RunOutcome
-from celery_strategies.broker.models.ids import Target
+from celery_strategies.admin.snapshot import JobState
+from celery_strategies.broker.models import Backlog, RunOutcome
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
-from celery_strategies.broker.operations.limits import Limit
-from celery_strategies.broker.operations.workers import RegisteredWorker
-from celery_strategies.checks import Finding
-from celery_strategies.simulation.strategy import simulate_strategy
-from celery_strategies.stats.buckets import RESOLUTIONS
-from celery_strategies.stats.models import (
-    COUNTERS,
-    Stats,
-    Usage,
-    UsageByTenant,
-    UsageCounters,
-    shorten_name,
-)
 
 __all__ = [
-    "COUNTERS",
-    "RESOLUTIONS",
     "Actor",
     "AuditEntry",
     "Backlog",
@@ -52,7 +35,6 @@ __all__ = [
     "FailureGroup",
     "FailureGroups",
     "FetchStep",
-    "Finding",
     "Job",
     "JobFailure",
     "JobNotFoundError",
@@ -61,22 +43,9 @@ __all__ = [
     "JobSelector",
     "JobState",
     "LaterStep",
-    "Limit",
     "OperationResult",
     "Reason",
-    "RegisteredWorker",
     "RemovalResult",
-    "Retention",
     "RollbackResult",
     "RunOutcome",
-    "Snapshot",
-    "Stats",
-    "Target",
-    "Usage",
-    "UsageByTenant",
-    "UsageCounters",
-    "check_jobs",
-    "run_checks",
-    "shorten_name",
-    "simulate_strategy",
 ]

@@ -8,13 +8,11 @@ import time
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
-from dataclasses import replace
 from datetime import timedelta
 from functools import wraps
 from itertools import islice
 from types import EllipsisType
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, TypeVar, cast
 from uuid import UUID
 from weakref import WeakSet
 
@@ -27,27 +25,18 @@ from celery_strategies.admin.collect import (
     require_queue,
 )
 from celery_strategies.admin.connection import describe_errors, import_task_names, open_broker
-from celery_strategies.admin.explain import (
-    Explanation,
-    JobNotFoundError,
-    explain_job,
-    explain_outcome,
-)
-from celery_strategies.admin.formatting import format_names, format_pause
+from celery_strategies.admin.explain import Explanation
+from celery_strategies.admin.formatting import format_pause
 from celery_strategies.admin.jobs.cancel import Cancellation
 from celery_strategies.admin.jobs.custom_states import add_custom_states
 from celery_strategies.admin.jobs.describe import read_runs
-from celery_strategies.admin.jobs.operation import Operation, ProgressCallback
+from celery_strategies.admin.jobs.operation import Operation
 from celery_strategies.admin.jobs.results import read_result
 from celery_strategies.admin.jobs.revokes import is_remembered
-from celery_strategies.admin.jobs.search import SHORT_ID_PATTERN, UUID_PATTERN, Search, StoreSearch
-from celery_strategies.admin.jobs.workflows import (
-    WORKFLOW_TIMEOUT,
-    find_later_steps,
-    find_workflow_id,
-    rejoin_chord,
-)
-from celery_strategies.admin.messages import read_first_sent_at, rewrite_message
+from celery_strategies.admin.jobs.search import Search, StoreSearch
+from celery_strategies.admin.jobs.workflows import find_later_steps, rejoin_chord
+from celery_strategies.admin.lookup import Lookup
+from celery_strategies.admin.messages import rewrite_message
 from celery_strategies.admin.models import (
     CancelResult,
     Change,
@@ -92,7 +81,6 @@ from celery_strategies.stats.store import get_usage
 from celery_strategies.utils import is_number, to_seconds
 from celery_strategies.worker.limit_overrides import Override
 
-Name: TypeAlias = str | int | UUID
 Method = TypeVar("Method", bound=Callable[..., object])
 
 ALL_JOBS = JobSelector()
@@ -192,7 +180,7 @@ class Client:
             store.partitions.close()
 
     @_connected
-    def get_backlog(self, queue: str, tenant: Name | EllipsisType = ...) -> Backlog:
+    def get_backlog(self, queue: str, tenant: str | int | UUID | EllipsisType = ...) -> Backlog:
         """Count the jobs that wait in a queue, in any state. This takes one round trip, however many there are.
 
         On a cluster, it takes one for each partition of the queue.
@@ -218,6 +206,8 @@ class Client:
     ) -> Snapshot:
         """Read the state of all workers, queues, tenants and limits. Under load, counts can be slightly inconsistent.
 
+        Not part of the public API: the result changes with the commands and the dashboard, which display it.
+
         Args:
             usage_period: The seconds that the usage of queues and tenants covers, at most a day.
             tenant: A queue with thousands of waiting tenants lists only some. Make sure that this one is among them.
@@ -226,7 +216,7 @@ class Client:
 
     @_connected
     def get_usage_history(self, queue: str, period: float | timedelta) -> list[UsageByTenant]:
-        """Read a queue's usage in each interval of a recent period.
+        """Read a queue's usage in each interval of a recent period, for the dashboard. Not part of the public API.
 
         An interval is 15 seconds for up to 10 minutes, 10 minutes for up to 2 hours, and otherwise an hour. On a
         cluster, the figures are the totals of the partitions to which the queue is mapped.
@@ -260,7 +250,7 @@ class Client:
         task_ids: Iterable[str | UUID],
         *,
         queue: str | EllipsisType = ...,
-        tenant: Name | EllipsisType = ...,
+        tenant: str | int | UUID | EllipsisType = ...,
         timeout: float | timedelta = SEARCH_TIMEOUT,
     ) -> dict[str, Job]:
         """Return those of some jobs that are still in the broker, by id. The others have ended, or are not published.
@@ -282,34 +272,17 @@ class Client:
         """
         if isinstance(task_ids, (str, bytes)):
             raise TypeError("task_ids must be a list of ids, and not a single one")
-        selector = JobSelector(**_get_given(queue=queue, tenant=tenant))
+        selector = JobSelector(queue=queue, tenant=tenant)
         if not (ids := set(map(str, task_ids)) - {""}):
             return {}
-        return self._find_jobs(selector.replace(ids=ids), to_seconds(timeout), thorough=False)
-
-    def _find_jobs(
-        self, selector: JobSelector, timeout: float, *, thorough: bool
-    ) -> dict[str, Job]:
-        """Return the newest job for each id of a selector that has any, preferring one that has not finished."""
-        deadline = time.monotonic() + timeout
-        search = Search(self.app, self.store, selector, timeout, thorough=thorough)
-        candidates = search.locate(selector.ids or (), find_all=False)
-
-        def get_precedence(job: Job) -> tuple[bool, float, float]:
-            published_at = read_first_sent_at(parse_envelope(job.stored.raw))
-            return not job.finished_at, published_at, job.since or 0
-
-        candidates.sort(key=get_precedence)
-        found = {job.id: job for job in candidates if selector.fingerprint or not job.is_superseded}
-        jobs = add_custom_states(self.app, list(found.values()), deadline - time.monotonic())
-        return {job.id: job for job in jobs}
+        return Lookup(self.app, self.store, selector, to_seconds(timeout)).find(ids)
 
     def get_job(
         self,
         task_id: str | UUID,
         *,
         queue: str | EllipsisType = ...,
-        tenant: Name | EllipsisType = ...,
+        tenant: str | int | UUID | EllipsisType = ...,
         timeout: float | timedelta = SEARCH_TIMEOUT,
     ) -> Job | None:
         """Return a job with its state and its progress, or None if `get_jobs` does not find it.
@@ -330,7 +303,7 @@ class Client:
         task_id: str | UUID,
         *,
         queue: str | EllipsisType = ...,
-        tenant: Name | EllipsisType = ...,
+        tenant: str | int | UUID | EllipsisType = ...,
         timeout: float | timedelta = SEARCH_TIMEOUT,
     ) -> int | None:
         """Return a job's position among the queued jobs of its own tenant, from 1, or None if it is not queued.
@@ -352,16 +325,14 @@ class Client:
         search = StoreSearch(self.app, self.store.partitions.get(job.partition), selector, deadline)
         return 1 + search.count_jobs_ahead(job, job.stored.job_list)
 
-    @_connected
     def explain(
         self,
-        task_id: str,
+        task_id: str | UUID,
         *,
-        queue: str | None = None,
-        tenant: str | None = None,
-        fingerprint: str | None = None,
+        queue: str | EllipsisType = ...,
+        tenant: str | int | UUID | EllipsisType = ...,
+        fingerprint: str | EllipsisType = ...,
         timeout: float | timedelta = math.inf,
-        snapshot: Snapshot | None = None,
     ) -> Explanation:
         """Tell an operator why a job is not running, or from the result backend how it has ended.
 
@@ -371,79 +342,15 @@ class Client:
             tenant: Explain the job of this tenant, if several tenants use the id.
             fingerprint: Explain the job with this `Job.fingerprint`, even if it is not the newest.
             timeout: Seconds after which to raise TimeoutError.
-            snapshot: A recent one, which saves taking another.
 
         Raises:
             JobNotFoundError: Neither the broker nor the result backend knows the id, or several ids begin with it.
         """
-        scope: dict[str, Any] = {"queue": queue, "tenant": tenant, "fingerprint": fingerprint}
-        selector = JobSelector(**{name: value for name, value in scope.items() if value})
-        deadline = time.monotonic() + to_seconds(timeout)
-
-        def find(whole_id: str) -> dict[str, Job]:
-            return self._find_jobs(
-                selector.replace(ids=[whole_id]),
-                deadline - time.monotonic(),
-                thorough=timeout == math.inf,
-            )
-
-        task_id = str(task_id)
-        found = find(task_id)
-        if not found and (whole_id := self._complete_id(task_id, selector, deadline)):
-            found = find(whole_id)
-        for job in found.values():
-            if not snapshot or any(each.unlisted for each in snapshot.queues.values()):
-                snapshot = self.get_snapshot(tenant=job.tenant)
-            if job.queue not in snapshot.queues:
-                snapshot = collect_snapshot(self.app, self.store, thorough=True)
-            return replace(explain_job(self.store, snapshot, job), job=job)
-        try:
-            return explain_outcome(self.app, task_id)
-        except JobNotFoundError as error:
-            if queue:
-                raise JobNotFoundError(
-                    f"{error}. Or it is in another queue: only {queue} was searched"
-                ) from None
-            if workflow_id := self._find_workflow_id(task_id, selector, deadline):
-                raise JobNotFoundError(
-                    f"job {task_id} not found: the id belongs to the workflow {workflow_id}, "
-                    "but to none of its jobs in the broker",
-                    workflow_id,
-                ) from None
-            raise
-
-    def _find_workflow_id(self, result_id: str, scope: JobSelector, deadline: float) -> str | None:
-        """Return the workflow that has a group or a later step with a UUID, if a short search finds it."""
-        if UUID_PATTERN.fullmatch(result_id) and not scope.queue:
-            with suppress(TimeoutError):
-                search = Search(
-                    self.app,
-                    self.store,
-                    scope,
-                    min(WORKFLOW_TIMEOUT, deadline - time.monotonic()),
-                    thorough=deadline == math.inf,
-                )
-                return find_workflow_id(self.app, self.store, search, result_id)
-        return None
-
-    def _complete_id(self, text: str, scope: JobSelector, deadline: float) -> str | None:
-        """Return the one UUID that begins with a text. Other ids must be exact: 12 is not 123."""
-        if not SHORT_ID_PATTERN.fullmatch(text):
-            return None
-        search = Search(
-            self.app,
-            self.store,
-            scope.replace(id_prefix=text),
-            deadline - time.monotonic(),
-            thorough=deadline == math.inf,
-        )
-        uuids = sorted({job.id for job in search if UUID_PATTERN.fullmatch(job.id)})
-        if len(uuids) > 1:
-            raise JobNotFoundError(f"several ids begin with {text}: {format_names(uuids)}")
-        return uuids[0] if uuids else None
+        scope = JobSelector(queue=queue, tenant=tenant, fingerprint=fingerprint)
+        return Lookup(self.app, self.store, scope, to_seconds(timeout)).explain(str(task_id))
 
     @_connected
-    def get_return_value(self, job: Job | str) -> str:
+    def get_return_value(self, job: Job | str | UUID) -> str:
         """Read what a job has returned from the result backend, for display. For the value itself, use `AsyncResult`.
 
         Args:
@@ -455,7 +362,7 @@ class Client:
         Raises:
             StrategiesError: There is no such value, or it is hidden because of `keep_failed=False`.
         """
-        task_id = job.id if isinstance(job, Job) else job
+        task_id = job.id if isinstance(job, Job) else str(job)
         succeeded = self.list_jobs(
             JobSelector(ids=[task_id], states=[JobState.SUCCEEDED]), limit=None
         ).jobs
@@ -545,7 +452,7 @@ class Client:
         *,
         start_over: bool = False,
         dry_run: bool = False,
-        on_progress: ProgressCallback | None = None,
+        on_progress: Callable[[int], object] | None = None,
     ) -> OperationResult:
         """Move failed jobs to the back of their queues, each for one more attempt under the same id.
 
@@ -566,7 +473,7 @@ class Client:
             StrategiesError: The selector excludes failed jobs.
         """
         selector = _as_selector(selector)
-        operation = self._begin("retry", selector, {JobState.FAILED}, start_over=start_over or None)
+        operation = self._begin("retry", selector, {JobState.FAILED}, start_over=start_over)
         now = operation.search.now
 
         def retry(job: Job) -> Edit | str:
@@ -601,7 +508,7 @@ class Client:
         selector: JobSelector | str | UUID,
         *,
         dry_run: bool = False,
-        on_progress: ProgressCallback | None = None,
+        on_progress: Callable[[int], object] | None = None,
     ) -> OperationResult:
         """Make jobs that wait for their ETA due now. Pauses and limits still apply to them.
 
@@ -643,7 +550,7 @@ class Client:
         *,
         create: bool = False,
         dry_run: bool = False,
-        on_progress: ProgressCallback | None = None,
+        on_progress: Callable[[int], object] | None = None,
     ) -> OperationResult:
         """Move queued and scheduled jobs to the back of another queue, where their retries then go as well.
 
@@ -690,7 +597,7 @@ class Client:
         *,
         terminate: bool = False,
         dry_run: bool = False,
-        on_progress: ProgressCallback | None = None,
+        on_progress: Callable[[int], object] | None = None,
     ) -> CancelResult:
         """Cancel jobs. They end as `REVOKED` unless a running one succeeds, and their chords fail.
 
@@ -722,7 +629,7 @@ class Client:
         selector: JobSelector | str | UUID,
         *,
         dry_run: bool = False,
-        on_progress: ProgressCallback | None = None,
+        on_progress: Callable[[int], object] | None = None,
     ) -> OperationResult:
         """Delete jobs. As with a purge, their results do not change, and their chains and chords are not told.
 
@@ -742,7 +649,7 @@ class Client:
         self,
         *,
         queue: str | EllipsisType = ...,
-        tenant: Name | EllipsisType = ...,
+        tenant: str | int | UUID | EllipsisType = ...,
         task: str | EllipsisType = ...,
         duration: float | timedelta | None = None,
     ) -> Change:
@@ -771,7 +678,7 @@ class Client:
         self,
         *,
         queue: str | EllipsisType = ...,
-        tenant: Name | EllipsisType = ...,
+        tenant: str | int | UUID | EllipsisType = ...,
         task: str | EllipsisType = ...,
     ) -> Change:
         """End the pause of a target, or the back-off of a whole task.
@@ -810,7 +717,7 @@ class Client:
         self,
         *,
         queue: str | EllipsisType = ...,
-        tenant: Name | EllipsisType = ...,
+        tenant: str | int | UUID | EllipsisType = ...,
         task: str | EllipsisType = ...,
         to: int | str | None = None,
         rate: str | None = None,
@@ -846,7 +753,7 @@ class Client:
         return Change(override.describe(stores[0]), warning)
 
     @_connected
-    def set_weight(self, weight: float | None, *, queue: str, tenant: Name) -> Change:
+    def set_weight(self, weight: float | None, *, queue: str, tenant: str | int | UUID) -> Change:
         """Override a tenant's fair-share weight in a queue, also for jobs that are already queued.
 
         Args:

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from functools import lru_cache
+from types import EllipsisType
 from typing import Any
+from uuid import UUID
 
 from celery_strategies.admin.snapshot import FINISHED_STATES, HISTORY_STATES, JobState
 from celery_strategies.broker.models.ids import parse_name
@@ -174,11 +176,11 @@ class Job:
         return self.expires is not None and self.expires < now
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, init=False)
 class JobSelector:
     """Select the jobs that meet all of the given conditions. Without any, all jobs are selected.
 
-    Attributes:
+    Args:
         queue: A queue name.
         states: Any of these states.
         task: A task name, in which `*` matches any text.
@@ -199,13 +201,18 @@ class JobSelector:
 
     Raises:
         ValueError: A condition is None or empty, or an age is negative. An unset variable must not select all jobs.
+
+    Example:
+        ```python
+        JobSelector(tenant="acme", task="proj.exports.*", states=["failed"], newer_than=timedelta(hours=2))
+        ```
     """
 
     queue: str | None = None
-    states: Collection[JobState | str] | None = None
+    states: frozenset[JobState] | None = None
     task: str | None = None
     tenant: str | None = None
-    ids: Collection[str] | None = None
+    ids: frozenset[str] | None = None
     id_prefix: str | None = None
     fingerprint: str | None = None
     root_id: str | None = None
@@ -213,39 +220,48 @@ class JobSelector:
     error: str | None = None
     reason: str | None = None
     worker: str | None = None
-    older_than: float | timedelta | None = None
-    newer_than: float | timedelta | None = None
+    older_than: float | None = None
+    newer_than: float | None = None
 
-    def __new__(cls, **conditions: object) -> JobSelector:  # noqa: PYI034  # Self needs Python 3.11.
-        """Refuse None, which ``__init__`` cannot tell from a condition that was left out."""
-        if unset := [name for name, value in conditions.items() if value is None]:
-            raise ValueError(f"{unset[0]} must not be None. To select any, leave it out")
-        return super().__new__(cls)
-
-    def __post_init__(self) -> None:
-        if self.tenant is not None and type(self.tenant) is not str:
-            object.__setattr__(self, "tenant", parse_name("tenant", self.tenant))
-        for name, value in self.get_conditions().items():
-            if name in ("older_than", "newer_than"):
-                seconds = to_seconds(value)
-                object.__setattr__(self, name, seconds)
-                if not isinstance(seconds, int | float) or not 0 <= seconds < math.inf:
-                    raise ValueError(f"{name} = {value!r}: must be a number of seconds")
-            elif not value or (name == "arguments" and not _compile_words(str(value))):
-                raise ValueError(f"{name} must not be empty")
-            elif isinstance(value, str) == (name in ("states", "ids")):
-                kind = "a list" if name in ("states", "ids") else "a string"
-                raise ValueError(f"{name} = {value!r}: must be {kind}")
-        if (
-            self.older_than
-            and self.newer_than is not None
-            and to_seconds(self.older_than) >= to_seconds(self.newer_than)
-        ):
+    def __init__(
+        self,
+        *,
+        queue: str | EllipsisType = ...,
+        states: Collection[JobState | str] | EllipsisType = ...,
+        task: str | EllipsisType = ...,
+        tenant: str | int | UUID | EllipsisType = ...,
+        ids: Collection[str | UUID] | EllipsisType = ...,
+        id_prefix: str | EllipsisType = ...,
+        fingerprint: str | EllipsisType = ...,
+        root_id: str | EllipsisType = ...,
+        arguments: str | EllipsisType = ...,
+        error: str | EllipsisType = ...,
+        reason: str | EllipsisType = ...,
+        worker: str | EllipsisType = ...,
+        older_than: float | timedelta | EllipsisType = ...,
+        newer_than: float | timedelta | EllipsisType = ...,
+    ) -> None:
+        conditions = {
+            "queue": queue,
+            "states": states,
+            "task": task,
+            "tenant": tenant,
+            "ids": ids,
+            "id_prefix": id_prefix,
+            "fingerprint": fingerprint,
+            "root_id": root_id,
+            "arguments": arguments,
+            "error": error,
+            "reason": reason,
+            "worker": worker,
+            "older_than": older_than,
+            "newer_than": newer_than,
+        }
+        for name, value in conditions.items():
+            if value is not ...:
+                object.__setattr__(self, name, _parse_condition(name, value))
+        if self.older_than and self.newer_than is not None and self.older_than >= self.newer_than:
             raise ValueError("no job can match: older_than must be less than newer_than")
-        if self.states is not None:
-            object.__setattr__(self, "states", frozenset(map(JobState, self.states)))
-        if self.ids is not None:
-            object.__setattr__(self, "ids", frozenset(map(str, self.ids)))
 
     def replace(self, **conditions: Any) -> JobSelector:
         """Return a copy with other conditions.
@@ -262,7 +278,7 @@ class JobSelector:
 
     def get_states(self) -> set[JobState]:
         """Return the states in which a job can match."""
-        states = set(map(JobState, self.states or JobState))
+        states = set(self.states or JobState)
         if self.error or self.reason:
             states &= {JobState.FAILED}
         if self.worker:
@@ -300,12 +316,34 @@ class JobSelector:
         if self.reason and self.reason.lower() not in reason.lower():
             gaps.append("reason cut short" if " characters omitted] " in reason else None)
         if self.older_than is not None or self.newer_than is not None:
-            max_age = math.inf if self.newer_than is None else to_seconds(self.newer_than)
+            max_age = math.inf if self.newer_than is None else self.newer_than
             if job.since is None:
                 gaps.append("age unknown")
-            elif not to_seconds(self.older_than or 0) <= max(0, now - job.since) < max_age:
+            elif not (self.older_than or 0) <= max(0, now - job.since) < max_age:
                 return None
         return None if None in gaps else list(filter(None, gaps))
+
+
+def _parse_condition(name: str, value: Any) -> object:
+    """Return the value of a selector's condition in the form in which it is compared, or raise ValueError."""
+    if value is None:
+        raise ValueError(f"{name} must not be None. To select any, leave it out")
+    if name in ("older_than", "newer_than"):
+        seconds = to_seconds(value)
+        if not isinstance(seconds, int | float) or not 0 <= seconds < math.inf:
+            raise ValueError(f"{name} = {value!r}: must be a number of seconds")
+        return seconds
+    if name == "tenant" and type(value) is not str:
+        return parse_name(name, value)
+    if name in ("states", "ids"):
+        if isinstance(value, str) or not isinstance(value, Iterable):
+            raise ValueError(f"{name} = {value!r}: must be a list")
+        value = frozenset(map(JobState if name == "states" else str, value))
+    elif not isinstance(value, str):
+        raise ValueError(f"{name} = {value!r}: must be a string")
+    if not value or (name == "arguments" and not _compile_words(value)):
+        raise ValueError(f"{name} must not be empty")
+    return value
 
 
 def _find_gap(arguments: str) -> str | None:

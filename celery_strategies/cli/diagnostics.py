@@ -10,7 +10,7 @@ from typing import TextIO
 import click
 from click.core import ParameterSource
 
-from celery_strategies.admin import Client, simulate_strategy
+from celery_strategies.admin import Client
 from celery_strategies.admin.checks.doctor import Checker
 from celery_strategies.admin.formatting import (
     UNKNOWN,
@@ -34,9 +34,11 @@ from celery_strategies.cli.output import (
     print_table,
     show_progress,
 )
+from celery_strategies.cli.serializers import serialize_finding
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import Settings, get_default_ranks, load_settings
 from celery_strategies.simulation.replay import compare_disciplines, read_log
+from celery_strategies.simulation.strategy import simulate_strategy
 
 
 @click.command()
@@ -50,7 +52,7 @@ def doctor(context: CLIContext, as_json: bool) -> None:
     checker = Checker(context.app)
     findings = checker.run()
     if as_json:
-        print_json(findings)
+        print_json([serialize_finding(finding) for finding in findings])
     else:
         print_findings(findings)
         if not findings:

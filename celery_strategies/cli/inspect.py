@@ -7,7 +7,8 @@ from itertools import islice
 
 import click
 
-from celery_strategies.admin import COUNTERS, Client, Snapshot, Stats, check_jobs
+from celery_strategies.admin import Client
+from celery_strategies.admin.checks.doctor import check_jobs
 from celery_strategies.admin.formatting import (
     UNKNOWN,
     format_age,
@@ -24,9 +25,11 @@ from celery_strategies.admin.formatting import (
     format_time,
     format_wait,
 )
-from celery_strategies.admin.snapshot import COUNTED_STATES, Activity, Partition, Queue, Task
+from celery_strategies.admin.internal import Stats
+from celery_strategies.admin.snapshot import COUNTED_STATES, Queue, Snapshot, Task
 from celery_strategies.cli.options import json_option, max_rows_option, pass_client
 from celery_strategies.cli.output import Cell, print_findings, print_json, print_table
+from celery_strategies.cli.serializers import serialize_limit, serialize_status, serialize_task
 from celery_strategies.errors import truncate_line
 from celery_strategies.settings import read_settings
 
@@ -47,7 +50,7 @@ def status(client: Client, watch: bool, as_json: bool) -> None:
     while True:
         snapshot = client.get_snapshot()
         if as_json:
-            _print_status_json(snapshot)
+            print_json(serialize_status(snapshot))
         else:
             if watch:
                 click.clear()
@@ -61,59 +64,6 @@ def status(client: Client, watch: bool, as_json: bool) -> None:
         if not watch:
             break
         time.sleep(1)
-
-
-def _print_status_json(snapshot: Snapshot) -> None:
-    """Print the queues, tasks and workers as JSON."""
-    queues = {
-        queue.name: {
-            **_serialize_counts(queue),
-            "ready": snapshot.count_ready_jobs(queue),
-            "consumers": [worker.name for worker in queue.consumers],
-            "standby": [worker.name for worker in queue.standby],
-            "lock_holder": queue.lock_holder,
-            "paused_until": queue.limit.paused_until,
-            "paused_tenants": _get_paused_tenants(queue),
-            "wait": queue.wait,
-            "slot_wait": queue.slot_wait,
-            "starving_behind": queue.starving_behind,
-            "stopped_sequences": len(queue.stopped_sequences),
-            "failed_dropped": queue.failed_dropped,
-            **_serialize_activity(queue.activity),
-        }
-        for queue in snapshot.queues.values()
-    }
-    all_tasks = {task.name: _serialize_task(task) for task in snapshot.tasks.values()}
-    pauses = {name: limit.paused_until for name, limit in snapshot.tenant_pauses.items()}
-    status = {
-        "queues": queues,
-        "tasks": all_tasks,
-        "workers": snapshot.workers,
-        "tenant_pauses": pauses,
-    }
-    partitions = {name: _serialize_partition(each) for name, each in snapshot.partitions.items()}
-    print_json({**status, "partitions": partitions} if partitions else status)
-
-
-def _serialize_counts(queue: Queue) -> dict[str, int]:
-    """Return the number of a queue's jobs by state."""
-    return {state.value: queue.counts[state] for state in COUNTED_STATES}
-
-
-def _serialize_partition(partition: Partition) -> dict[str, object]:
-    """Return a partition as JSON data."""
-    snapshot = partition.snapshot
-    return {
-        "primary": partition.primary,
-        "error": partition.error,
-        "workers": [worker.name for worker in partition.workers],
-        "queues": snapshot
-        and {
-            name: {**_serialize_counts(queue), "ready": snapshot.count_ready_jobs(queue)}
-            for name, queue in snapshot.queues.items()
-        },
-        "left_behind": partition.left_behind,
-    }
 
 
 def _print_partitions(snapshot: Snapshot) -> None:
@@ -161,11 +111,6 @@ def _print_active_tasks(snapshot: Snapshot) -> None:
         click.echo()
 
 
-def _get_paused_tenants(queue: Queue) -> list[str]:
-    """Return the names of a queue's paused tenants."""
-    return [name for name, tenant in queue.tenants.items() if name and tenant.limit.paused_until]
-
-
 def _print_workers(snapshot: Snapshot) -> None:
     """Print the table of workers."""
     if not snapshot.workers:
@@ -209,7 +154,7 @@ def limits(client: Client, max_rows: int, as_json: bool) -> None:
     snapshot = client.get_snapshot()
     active = [*snapshot.default_overrides.values(), *snapshot.get_active_limits()]
     if as_json:
-        print_json(active)
+        print_json([serialize_limit(limit) for limit in active])
     elif not active:
         click.echo("No limits are in use.")
     else:
@@ -235,29 +180,11 @@ def tasks(client: Client, max_rows: int, as_json: bool) -> None:
     """Show the throughput, failure rate and run time of each task, over the last five minutes."""
     snapshot = client.get_snapshot()
     if as_json:
-        print_json({task.name: _serialize_task(task) for task in snapshot.tasks.values()})
+        print_json({task.name: serialize_task(task) for task in snapshot.tasks.values()})
     elif snapshot.tasks:
         _print_tasks(list(snapshot.tasks.values()), max_rows)
     else:
         click.echo("No tasks: start a worker with -P strategies.")
-
-
-def _serialize_task(task: Task) -> dict[str, object]:
-    """Return a task as JSON data."""
-    pause = {"paused": task.paused, "paused_until": task.paused_until}
-    return {**_serialize_activity(task.activity), **pause, "only_retries": task.only_retries}
-
-
-def _serialize_activity(activity: Activity) -> dict[str, object]:
-    """Return the recent figures, with null for those that are unknown, and the totals."""
-    recent, totals = activity.recent or Stats(), activity.totals
-    return {
-        "throughput": activity.throughput,
-        "failure_rate": activity.failure_rate,
-        "mean_runtime": recent.mean_runtime,
-        "p95_runtime": recent.p95_runtime,
-        "totals": {kind: getattr(totals, kind) for kind in COUNTERS},
-    }
 
 
 def _print_tasks(all_tasks: list[Task], max_rows: int, more_hint: str | None = None) -> None:

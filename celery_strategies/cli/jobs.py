@@ -208,15 +208,14 @@ def explain(
     task_id: str,
     return_value: bool,
     as_json: bool,
-    queue: str | None = None,
-    tenant: str | None = None,
+    **scope: Any,
 ) -> None:
     """Show the job TASK_ID: why it is not running, its attempts, and how it has ended.
 
     The first four or more characters of a UUID will do.
     """
     with show_progress("Searching the queues"):
-        explanation = client.explain(task_id, queue=queue, tenant=tenant)
+        explanation = client.explain(task_id, **scope)
     read_value = partial(client.get_return_value, explanation.job or task_id)
     if as_json:
         print_json(

@@ -14,8 +14,9 @@ from dataclasses import fields, is_dataclass
 
 import click
 
-from celery_strategies.admin import Finding
+from celery_strategies import admin
 from celery_strategies.admin.formatting import format_command
+from celery_strategies.admin.internal import Finding
 from celery_strategies.cli.options import get_app_option
 
 Cell = str | int | None
@@ -30,7 +31,7 @@ def print_line(text: str, *, err: bool = False) -> None:
 
 
 def print_json(data: object) -> None:
-    """Print *data* as JSON. Dataclasses and named tuples become objects."""
+    """Print *data* as JSON. The public dataclasses of ``admin`` become objects. Others need a serializer."""
     click.echo(json.dumps(_to_json_value(data), indent=2))
 
 
@@ -101,11 +102,9 @@ def show_progress_bar(total: int | None) -> Iterator[Callable[[int], object]]:
 
 
 def _to_json_value(value: object) -> object:
-    """Recursively convert dataclasses and named tuples to dicts."""
-    if is_dataclass(value) and not isinstance(value, type):
-        value = {each.name: getattr(value, each.name) for each in fields(value) if each.repr}
-    elif hasattr(value, "_asdict"):
-        value = value._asdict()
+    """Recursively convert public dataclasses to dicts. ``json`` refuses any other."""
+    if is_dataclass(value) and type(value).__name__ in admin.__all__:
+        value = {field.name: getattr(value, field.name) for field in fields(value) if field.repr}
     if value == math.inf:
         return "+Inf"  # JSON has no such number.
     if isinstance(value, dict):

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import click
 
-from celery_strategies.admin import Client, Usage, UsageByTenant, shorten_name
+from celery_strategies.admin import Client
 from celery_strategies.admin.checks.crowding import find_crowding
 from celery_strategies.admin.formatting import (
     OTHERS,
@@ -21,6 +21,7 @@ from celery_strategies.admin.formatting import (
     format_time,
     format_wait,
 )
+from celery_strategies.admin.internal import UsageByTenant, shorten_name
 from celery_strategies.admin.snapshot import TenantState
 from celery_strategies.admin.tenants import TenantRow, build_rows
 from celery_strategies.cli.options import (
@@ -34,6 +35,7 @@ from celery_strategies.cli.options import (
     tenant_option,
 )
 from celery_strategies.cli.output import Cell, print_json, print_line, print_table
+from celery_strategies.cli.serializers import serialize_tenant
 
 STATES = ("waiting", "throttled", "paused", "running")
 
@@ -72,7 +74,7 @@ def tenants(
             print_line(f"{each.name} has too many tenants to list. {note}", err=as_json)
     if as_json:
         others = [] if tenant or usage.others.is_empty else [TenantRow(OTHERS, usage.others, {})]
-        print_json([_describe_tenant(row, usage) for row in rows + others])
+        print_json([serialize_tenant(row, usage) for row in rows + others])
         return
     if not queues:
         click.echo("No tenants: start a worker with the setting strategies_fair_share.")
@@ -92,32 +94,6 @@ def tenants(
             click.echo()
             print_line(crowding.message)
             print_line(f"  -> {format_command(crowding.hint, get_app_option())}")
-
-
-def _describe_tenant(row: TenantRow, whole: UsageByTenant) -> dict[str, object]:
-    """Return a tenant as JSON data."""
-    return {
-        "name": row.name,
-        **{state: row.count(state) for state in STATES},
-        "wait": row.wait,
-        "weight": {queue: each.weight for queue, each in row.queues.items()},
-        "limit": {queue: each.limit for queue, each in row.queues.items()},
-        "usage": row.usage and _describe_usage(whole, row.usage),
-    }
-
-
-def _describe_usage(whole: UsageByTenant, usage: Usage) -> dict[str, object]:
-    """Return the figures of one part of the usage. Times are in seconds."""
-    return {
-        "period": whole.seconds,
-        "slot_seconds": round(usage.slot_seconds, 6),
-        "share": whole.get_share(usage),
-        "starts": usage.starts,
-        "failures": usage.failures,
-        "mean_wait": usage.mean_wait,
-        "p50_wait": usage.p50_wait,
-        "p95_wait": usage.p95_wait,
-    }
 
 
 def _print_usage(scope: str, whole: UsageByTenant, max_rows: int, tenant: str | None) -> None:

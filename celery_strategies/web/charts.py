@@ -12,9 +12,9 @@ from typing import Literal, NamedTuple
 
 from flask import g, request
 
-from celery_strategies.admin import RESOLUTIONS, Snapshot, Stats, Usage, UsageByTenant, shorten_name
 from celery_strategies.admin.formatting import format_runtime, format_throughput
-from celery_strategies.admin.snapshot import Activity
+from celery_strategies.admin.internal import RESOLUTIONS, Stats, Usage, UsageByTenant, shorten_name
+from celery_strategies.admin.snapshot import Activity, Snapshot
 from celery_strategies.web.context import Dashboard, get_dashboard
 
 PERIODS = dict(zip(("10 min", "2 h", "24 h"), RESOLUTIONS, strict=True))

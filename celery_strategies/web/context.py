@@ -10,9 +10,11 @@ from typing import Any, TypeVar
 from celery import Celery
 from flask import abort, current_app, g
 
-from celery_strategies.admin import Actor, Client, Finding, Snapshot
+from celery_strategies.admin import Actor, Client
 from celery_strategies.admin.checks.doctor import Checker
 from celery_strategies.admin.formatting import format_time
+from celery_strategies.admin.internal import Finding
+from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.web.cache import Cache
 
 T = TypeVar("T")

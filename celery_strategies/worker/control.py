@@ -145,10 +145,10 @@ class ControlStore:
         )
 
     def pause(
-        self, app: Celery, /, seconds: object = None, **names: object
+        self, app: Celery, /, duration: object = None, **names: object
     ) -> Mapping[str, object]:
         """Pause a target, for some seconds or until it is resumed."""
-        target, until_ms = Target.parse(names), get_pause_end(self.partitions.own, seconds)
+        target, until_ms = Target.parse(names), get_pause_end(self.partitions.own, duration)
         reply = self._change(target, "pause", lambda each: each.pause(target.pause_id, until_ms))
         return {**reply, **_check_names(app, target)}
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from celery_strategies.admin import run_checks
+from celery_strategies.admin.checks.doctor import run_checks
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.operations import diagnostics
 

@@ -7,7 +7,8 @@ import time
 
 import pytest
 
-from celery_strategies.admin import Client, check_jobs
+from celery_strategies.admin import Client
+from celery_strategies.admin.checks.doctor import check_jobs
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import QueueOptions, QueueSpec
@@ -154,7 +155,7 @@ def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker
         "merged": 0,
         "yielded": 0,
     }
-    assert (task["failure_rate"], task["mean_runtime"], task["p95_runtime"]) == (0.25, 0.5, 1.875)
+    assert (task["failure_rate"], task["mean_run_time"], task["p95_run_time"]) == (0.25, 0.5, 1.875)
     assert task["throughput"] > 0
     assert " 25.0 %  " in command("status")
     samples = get_samples(app)

@@ -7,8 +7,10 @@ from dataclasses import replace
 
 import pytest
 
+from celery_strategies import JobSelector
 from celery_strategies.admin import Client
 from celery_strategies.admin.exporter import MetricsCollector
+from celery_strategies.admin.lookup import Lookup
 from celery_strategies.broker.models import QueueSpec, TaskLimit
 from celery_strategies.broker.operations import queries
 from celery_strategies.settings import LimitRule
@@ -84,7 +86,8 @@ def test_one_tenant_costs_little_and_is_right_although_a_snapshot_lacks_it(
     [row] = json.loads(command("tenants --tenant zed --json"))
     assert (row["name"], row["waiting"], row["weight"]) == ("zed", 3, {"jobs": 2})
     assert client.read_rows("tenant?name=zed")[0].startswith("jobs 3 0 0 0 ")
-    reasons = [each.message for each in Client(app).explain("zed-2", snapshot=snapshot).reasons]
+    lookup = Lookup(app, Client(app).store, JobSelector(), timeout=60)
+    reasons = [reason.message for reason in lookup.explain("zed-2", snapshot).reasons]
     search, _ = measure(redis, lambda: Client(app).get_job("zed-2"))
     assert measure(redis, lambda: Client(app).explain("zed-2"))[0] < search + 400
     assert "behind 2 jobs of zed" in reasons

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 import pytest
 
 from celery_strategies import checks, setup
-from celery_strategies.admin import run_checks
 from celery_strategies.admin.checks import doctor
+from celery_strategies.admin.checks.doctor import run_checks
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, TaskLimit
 from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.settings import LimitRule

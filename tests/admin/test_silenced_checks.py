@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from celery_strategies.admin import run_checks
+from celery_strategies.admin.checks.doctor import run_checks
 from tests.web import conftest as web_fixtures
 
 build_client = web_fixtures.build_client

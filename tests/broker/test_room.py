@@ -9,7 +9,7 @@ from datetime import datetime, timezone
 import pytest
 
 from celery_strategies import Client, JobSelector
-from celery_strategies.admin import run_checks
+from celery_strategies.admin.checks.doctor import run_checks
 from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, TaskLimit
 from celery_strategies.settings import LimitRule

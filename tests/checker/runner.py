@@ -9,9 +9,11 @@ from typing import Any
 
 from celery import states
 
-from celery_strategies.admin import Client, JobSelector, Snapshot, Usage
+from celery_strategies.admin import Client, JobSelector
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
+from celery_strategies.admin.snapshot import Snapshot
+from celery_strategies.stats.models import Usage
 from tests.checker.cluster import Cluster
 from tests.checker.configuration import Configuration
 from tests.checker.events import EventKind

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celery_strategies import Backoff, Client, limit
-from celery_strategies.admin import Retention
+from celery_strategies.broker.models import Retention
 
 
 @pytest.mark.parametrize(

@@ -87,7 +87,7 @@ def test_operators_see_the_pause(app, worker, command, send):
 
 def test_remote_control_pauses_and_resumes(app, worker, clock, send, log):
     send("a1", tenant="7")
-    assert "ok" in worker.control("pause", tenant=7, seconds=2)
+    assert "ok" in worker.control("pause", tenant=7, duration=2)
     worker.run_for(clock, 1.9)
     assert log.read() == []
     worker.run_for(clock, 0.2)
@@ -100,7 +100,7 @@ def test_remote_control_pauses_and_resumes(app, worker, clock, send, log):
     worker.drain()
     assert log.read() == ["a1", "a2"]
     assert "must not be empty" in worker.control("pause", tenant="")["error"]
-    assert "positive number" in worker.control("pause", tenant="7", seconds="1h")["error"]
+    assert "positive number" in worker.control("pause", tenant="7", duration="1h")["error"]
     with connect(app) as store:
         actions = sorted(entry.action for entry in iter_audit_log(store))
     assert actions == ["pause", "pause", "resume"]

@@ -15,7 +15,7 @@ from celery import chord
 from prometheus_client import CollectorRegistry
 
 from celery_strategies import Client, Tenant
-from celery_strategies.admin import JobSelector, JobState, Usage, UsageByTenant
+from celery_strategies.admin import JobSelector, JobState
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.exporter import MetricsCollector
@@ -26,6 +26,7 @@ from celery_strategies.cluster.stores import copy_pauses, get_confining_options
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import Settings
+from celery_strategies.stats.models import Usage, UsageByTenant
 from celery_strategies.web import create_app
 from tests.broker.fleet import FAIR
 from tests.cluster.project import add_tasks

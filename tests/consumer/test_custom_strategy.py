@@ -12,12 +12,12 @@ from kombu import Queue
 from kombu.common import Broadcast
 
 from celery_strategies import ImproperlyConfigured
-from celery_strategies.admin import simulate_strategy
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.consumer.queues import validate_strategy
 from celery_strategies.settings import load_settings
+from celery_strategies.simulation.strategy import simulate_strategy
 from celery_strategies.strategies import Facts, order_queues
 from tests.support.worker import ROOT
 

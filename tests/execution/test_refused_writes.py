@@ -11,7 +11,7 @@ from celery import Celery, chain, chord, group
 from celery.exceptions import SoftTimeLimitExceeded
 
 from celery_strategies import Client, JobState, unique
-from celery_strategies.admin import run_checks
+from celery_strategies.admin.checks.doctor import run_checks
 from celery_strategies.execution import writes
 from tests.support.proxy import Proxy
 from tests.support.records import get_records

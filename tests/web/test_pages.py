@@ -11,12 +11,14 @@ from types import SimpleNamespace
 import pytest
 
 from celery_strategies import unique
-from celery_strategies.admin import Client, check_jobs, simulate_strategy
+from celery_strategies.admin import Client
+from celery_strategies.admin.checks.doctor import check_jobs
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.broker.models import INDEFINITELY, LimitId, QueueSpec, TaskLimit
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.settings import LimitRule
+from celery_strategies.simulation.strategy import simulate_strategy
 from celery_strategies.strategies import STRATEGIES
 from celery_strategies.web import cache, columns
 from celery_strategies.web.views import jobs

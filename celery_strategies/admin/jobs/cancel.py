@@ -57,8 +57,9 @@ class Cancellation(Operation):
         selector: JobSelector,
         terminate: bool,
     ) -> None:
-        details = {"terminate": terminate or None}
-        super().__init__(app, store, actor, "cancel", selector, UNFINISHED_STATES, **details)
+        super().__init__(
+            app, store, actor, "cancel", selector, UNFINISHED_STATES, terminate=terminate
+        )
         self._terminate = terminate
         self._reporter = Reporter(app, self.warnings)
         self._workers: dict[str, RegisteredWorker] = {}

@@ -69,11 +69,13 @@ def add_entry(
     details: Mapping[str, object],
     worker_id: str | None = None,
 ) -> str | None:
-    """Append an entry without the details that are None, and return its id.
+    """Append an entry without the details that are None or False, and return its id.
 
     Every worker receives a remote control command. With *worker_id*, only the first records it. The others get None.
     """
-    known = {name: value for name, value in details.items() if value is not None}
+    known = {
+        name: value for name, value in details.items() if value is not None and value is not False
+    }
     entry = json.dumps({**actor._asdict(), "action": action, "details": known}, default=str)
     stream = "revokes" if action.startswith(("revoke", "cancel jobs")) else "changes"
     entry_id = store.run_script("add_audit_entry", stream, entry, worker_id)

@@ -9,8 +9,9 @@ from typing import Any
 
 from flask import Blueprint, Response, request
 
-from celery_strategies.admin import Change, Client, Target
+from celery_strategies.admin import Change, Client
 from celery_strategies.admin.formatting import parse_duration
+from celery_strategies.admin.internal import Target
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.web.context import get_dashboard
 from celery_strategies.web.parameters import parse_integer

@@ -14,10 +14,10 @@ from celery_strategies.admin import (
     JobPage,
     JobSelector,
     JobState,
-    Snapshot,
 )
 from celery_strategies.admin.formatting import format_audit_details
-from celery_strategies.admin.snapshot import JobCounts
+from celery_strategies.admin.lookup import Lookup
+from celery_strategies.admin.snapshot import JobCounts, Snapshot
 from celery_strategies.web.context import get_dashboard, get_snapshot
 from celery_strategies.web.parameters import Filters, build_selector, get_filters, get_integer
 from celery_strategies.web.rendering import render
@@ -90,18 +90,17 @@ def _explain() -> Explanation:
     dashboard, job_id = get_dashboard(), request.args.get("id", "").strip()
     if not job_id:
         raise ValueError("a job id is required")
+    scope = JobSelector(
+        queue=request.args.get("queue") or ...,
+        tenant=request.args.get("tenant") or ...,
+        fingerprint=request.args.get("fingerprint") or ...,
+    )
     if not dashboard.search_lock.acquire(timeout=SEARCH_TIMEOUT):
         abort(503, "Other searches are in progress. This page tries again.")
     try:
         with dashboard.open_client() as client:
-            return client.explain(
-                job_id,
-                queue=request.args.get("queue"),
-                tenant=request.args.get("tenant"),
-                fingerprint=request.args.get("fingerprint"),
-                timeout=SEARCH_TIMEOUT,
-                snapshot=get_snapshot(),
-            )
+            lookup = Lookup(client.app, client.store, scope, SEARCH_TIMEOUT)
+            return lookup.explain(job_id, get_snapshot())
     except TimeoutError:
         abort(400, "The search timed out. `celery strategies explain` has no time limit.")
     finally:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from flask import Blueprint, Response, request
 
-from celery_strategies.admin import simulate_strategy
 from celery_strategies.simulation.replay import LoggedJob, compare_disciplines
+from celery_strategies.simulation.strategy import simulate_strategy
 from celery_strategies.strategies import DEFINITIONS, STRATEGIES
 from celery_strategies.web.parameters import get_integer
 from celery_strategies.web.rendering import render

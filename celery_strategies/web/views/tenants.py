@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from flask import Blueprint, Response, g, request
 
-from celery_strategies.admin import shorten_name
 from celery_strategies.admin.checks.crowding import check_crowding, find_crowding
+from celery_strategies.admin.internal import shorten_name
 from celery_strategies.admin.tenants import TenantRow, build_rows
 from celery_strategies.web import columns
 from celery_strategies.web.charts import Charts

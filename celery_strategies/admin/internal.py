@@ -1,0 +1,24 @@
+"""The values of lower layers that the commands and the dashboard display. They are not part of the public API.
+
+The commands and the dashboard import them from here, because they must not import those layers.
+"""
+
+from celery_strategies.broker.models.ids import Target
+from celery_strategies.broker.operations.limits import Limit
+from celery_strategies.broker.operations.workers import RegisteredWorker
+from celery_strategies.checks import Finding
+from celery_strategies.stats.buckets import RESOLUTIONS
+from celery_strategies.stats.models import COUNTERS, Stats, Usage, UsageByTenant, shorten_name
+
+__all__ = [
+    "COUNTERS",
+    "RESOLUTIONS",
+    "Finding",
+    "Limit",
+    "RegisteredWorker",
+    "Stats",
+    "Target",
+    "Usage",
+    "UsageByTenant",
+    "shorten_name",
+]
