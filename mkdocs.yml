@@ -27,6 +27,22 @@ plugins:
   - search:
       separator: '[\s\-_.,:;?!()=/`"]+'  # "prefetch" also finds worker_prefetch_multiplier.
       pipeline: [stopWordFilter]  # With "stemmer", the search does not find "priority".
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            heading_level: 3
+            show_root_heading: true
+            show_root_full_path: false
+            show_source: false
+            members_order: source
+            filters: ["!^_"]
+            docstring_section_style: list
+            separate_signature: true
+            show_signature_annotations: true
+            signature_crossrefs: true
+            show_overloads: false
+            line_length: 80
 markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences
@@ -72,8 +88,11 @@ nav:
       - Settings: reference/settings.md
       - Commands: reference/commands.md
       - Python API: reference/python.md
+      - Client API: reference/client.md
+      - JSON output: reference/json.md
       - Metrics: reference/metrics.md
       - Compatibility with Celery: reference/compatibility.md
+      - What is stable: reference/stability.md
       - Glossary: reference/glossary.md
   - Background:
       - Guarantees: guarantees.md

@@ -253,7 +253,7 @@ class Client:
         tenant: str | int | UUID | EllipsisType = ...,
         timeout: float | timedelta = SEARCH_TIMEOUT,
     ) -> dict[str, Job]:
-        """Return those of some jobs that are still in the broker, by id. The others have ended, or are not published.
+        """Look up several jobs, and return them by id. A job is missing if it has left Redis, or is not published yet.
 
         A job that workers have seen is found by its id at once, in any backlog. For any other id, the call reads the
         messages in Kombu's lists. Those are few in a queue with tenants, but in any other queue they are the backlog.
@@ -265,7 +265,7 @@ class Client:
             task_ids: The ids of the jobs.
             queue: Search only this queue.
             tenant: Return only the jobs of this tenant. Pass it if an id comes from a user.
-            timeout: In seconds.
+            timeout: Seconds after which to raise TimeoutError.
 
         Raises:
             TimeoutError: The search has not finished in time, so nothing is known about the missing jobs.
@@ -292,6 +292,13 @@ class Client:
             queue: Search only this queue.
             tenant: Find the job only if it belongs to this tenant.
             timeout: Seconds after which to raise TimeoutError.
+
+        Example:
+            ```python
+            job = client.get_job(task_id, tenant="acme")
+            if job is not None:
+                print(job.state.value, job.progress)
+            ```
         """
         return self.get_jobs([task_id], queue=queue, tenant=tenant, timeout=timeout).get(
             str(task_id)
@@ -345,6 +352,12 @@ class Client:
 
         Raises:
             JobNotFoundError: Neither the broker nor the result backend knows the id, or several ids begin with it.
+
+        Example:
+            ```python
+            for reason in client.explain(task_id).reasons:
+                print(reason.message)
+            ```
         """
         scope = JobSelector(queue=queue, tenant=tenant, fingerprint=fingerprint)
         return Lookup(self.app, self.store, scope, to_seconds(timeout)).explain(str(task_id))
@@ -390,6 +403,13 @@ class Client:
             limit: The largest number of jobs to return, or None for all.
             slowest: List only finished jobs that have run, the longest `run_time` first. This reads all of them.
             timeout: Seconds after which to return the jobs found so far.
+
+        Example:
+            ```python
+            page = client.list_jobs(JobSelector(tenant="acme", states=["failed"]))
+            for job in page.jobs:
+                print(job.id, job.failure.reason)
+            ```
         """
         if slowest:
             if not (states := selector.get_states().intersection(FINISHED_STATES)):
@@ -471,6 +491,11 @@ class Client:
 
         Raises:
             StrategiesError: The selector excludes failed jobs.
+
+        Example:
+            ```python
+            client.retry(JobSelector(error="Timeout*", newer_than=timedelta(hours=2)))
+            ```
         """
         selector = _as_selector(selector)
         operation = self._begin("retry", selector, {JobState.FAILED}, start_over=start_over)
@@ -568,6 +593,11 @@ class Client:
         Raises:
             StrategiesError: The queue is unknown or for broadcasts, or only finished jobs are selected.
             ValueError: The queue's name is invalid.
+
+        Example:
+            ```python
+            client.move(JobSelector(queue="exports", tenant="acme"), to="bulk")
+            ```
         """
         selector = _as_selector(selector)
         operation = self._begin("move", selector, UNFINISHED_STATES, to=to)
@@ -618,6 +648,12 @@ class Client:
 
         Raises:
             StrategiesError: Only finished jobs are selected.
+
+        Example:
+            ```python
+            client.cancel(task_id)
+            client.cancel(JobSelector(queue="exports", tenant="acme"))
+            ```
         """
         selector = _as_selector(selector)
         cancellation = Cancellation(self.app, self.store, self.actor, selector, terminate)
@@ -660,6 +696,11 @@ class Client:
             tenant: Pause this tenant. Its pause in all queues is independent of those in single queues.
             task: Pause the task with this name, in all queues.
             duration: The time after which the pause ends by itself. By default, it lasts until `resume`.
+
+        Example:
+            ```python
+            client.pause(tenant="acme", duration=timedelta(minutes=10))
+            ```
         """
         target = Target.parse(_get_given(queue=queue, tenant=tenant, task=task))
         until_ms = queries.get_pause_end(self.store, to_seconds(duration))
@@ -684,9 +725,9 @@ class Client:
         """End the pause of a target, or the back-off of a whole task.
 
         Args:
-            queue: As it was passed to `pause`.
-            tenant: Likewise. A tenant that is paused in all queues cannot be resumed in only one.
-            task: Likewise.
+            queue: The queue, as it was passed to `pause`.
+            tenant: The tenant. A tenant that is paused in all queues cannot be resumed in only one.
+            task: The task name.
         """
         return self._resume(Target.parse(_get_given(queue=queue, tenant=tenant, task=task)))
 
@@ -738,6 +779,12 @@ class Client:
 
         Raises:
             ImproperlyConfigured: The rule is invalid, or would apply separately in several partitions.
+
+        Example:
+            ```python
+            client.set_limit(tenant="acme", to=5)
+            client.set_limit(tenant="acme")  # Removes the override.
+            ```
         """
         target = Target.parse(_get_given(queue=queue, tenant=tenant, task=task))
         parts = {"to": to, "rate": rate, "burst": burst}

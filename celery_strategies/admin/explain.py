@@ -40,7 +40,20 @@ from celery_strategies.strategies import STRATEGIES, Facts, order_queues
 
 
 class FetchStep(str, Enum):
-    """The conditions that a job must pass to be fetched, in order."""
+    """The conditions that a job must pass to be fetched, in order.
+
+    Attributes:
+        WORKERS: A live worker must consume the queue.
+        PAUSE: The job's queue, tenant and task must not be paused.
+        SINGLE_ACTIVE_CONSUMER: In such a queue, only the holder of the lock fetches, one job at a time.
+        CONSUMER_PRIORITY: Only the workers with the highest consumer priority fetch.
+        STRATEGY: The worker's strategy must choose the queue.
+        PRIORITY: Jobs with a higher priority go first.
+        FAIR_SHARE: It must be the turn of the job's tenant.
+        LIMITS: The limits of its queue, tenant and task must have room.
+        POSITION: Earlier jobs of the same tenant go first.
+        SLOTS: A slot must be free.
+    """
 
     WORKERS = "workers"
     PAUSE = "pause"
@@ -56,7 +69,12 @@ class FetchStep(str, Enum):
 
 @dataclass(frozen=True)
 class Reason:
-    """Why a job does not pass one fetch step."""
+    """Why a job does not pass one fetch step.
+
+    Attributes:
+        step: The condition that is not met.
+        message: A sentence for the operator.
+    """
 
     step: FetchStep
     message: str

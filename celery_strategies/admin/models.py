@@ -187,7 +187,7 @@ class JobSelector:
         tenant: A tenant or group.
         ids: Any of these ids.
         id_prefix: The first characters of the id.
-        fingerprint: That of a `Job`. Add it to the id to select one job among several that have it.
+        fingerprint: A `Job.fingerprint`. Add it to the id to select one job among several that have it.
         root_id: A job's `workflow_id`, `root_id` or `group_id`. The id of a workflow is that of its first job, or if it
             begins with a group or a chord, that of the `GroupResult`.
         arguments: Words that all occur in the job's arguments as Celery logs them, or in its task's name, in any case.
@@ -196,8 +196,9 @@ class JobSelector:
         error: The name of an exception class, in which `*` matches any text. Only failed jobs have one.
         reason: Text that a failed job's reason contains, ignoring case.
         worker: The name of the worker that runs the job, or on which it has ended.
-        older_than: Seconds since the job has ended, else started or yielded, else was published.
-        newer_than: Likewise. A job of unknown age matches neither.
+        older_than: The least age, in seconds. A finished job's age counts from its end, and a running job's from its
+            start. That of any other job counts from its last yield, or from its publication.
+        newer_than: The greatest age. A job of unknown age matches neither this nor `older_than`.
 
     Raises:
         ValueError: A condition is None or empty, or an age is negative. An unset variable must not select all jobs.

@@ -24,21 +24,27 @@ MIN_FLAGGED_RETRIES = 4
 
 
 class JobState(str, Enum):
-    """The state of a job in Redis. Each job is in exactly one."""
+    """The state of a job in Redis. Each job is in exactly one.
 
-    #: Queued, and not in one of the states below. The limit of its queue or tenant may still delay it.
+    Attributes:
+        WAITING: Queued, and not in one of the states below. The limit of its queue or tenant may still delay it.
+        SCHEDULED: Set aside by a worker until its ETA.
+        THROTTLED: Set aside by a worker until a task limit has capacity, or in an ordered sequence whose first job must
+            wait.
+        PAUSED: Queued while its queue or tenant is paused, or set aside by a worker because its task is paused.
+        RUNNING: Reserved by a slot.
+        FAILED: Kept after its last attempt has failed, or because no worker could run it.
+        SUCCEEDED: Ended with `SUCCESS`. Such a job is kept only in the history of `strategies_keep_succeeded`.
+        CANCELLED: Ended by `cancel` or `revoke()`, and kept in the history.
+        EXPIRED: Discarded because its `expires` had passed, and kept in the history.
+    """
+
     WAITING = "waiting"
-    #: Set aside by a worker until its ETA.
     SCHEDULED = "scheduled"
-    #: Set aside by a worker until a task limit has capacity, or in an ordered sequence whose first job must wait.
     THROTTLED = "throttled"
-    #: Would be waiting or throttled, but its queue or tenant is paused. Or set aside by a worker, as its task is.
     PAUSED = "paused"
-    #: Reserved by a slot.
     RUNNING = "running"
-    #: Kept after its last attempt has failed, or because no worker could run it.
     FAILED = "failed"
-    #: These three are in the history: they are kept without their bodies, because of ``strategies_keep_succeeded``.
     SUCCEEDED = "succeeded"
     CANCELLED = "cancelled"
     EXPIRED = "expired"

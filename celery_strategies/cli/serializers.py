@@ -25,6 +25,7 @@ from celery_strategies.admin.snapshot import (
     Wait,
 )
 from celery_strategies.admin.tenants import TenantRow
+from celery_strategies.settings import ALL_TENANTS
 
 
 def serialize_status(snapshot: Snapshot) -> dict[str, object]:
@@ -58,10 +59,11 @@ def serialize_task(task: Task) -> dict[str, object]:
 
 def serialize_limit(limit: Limit) -> dict[str, object]:
     """Return a limit's rule and the number of its jobs."""
+    tenant_by_scope = {"tenant": limit.id.name, "overall": limit.id.name, "tenants": ALL_TENANTS}
     return {
         "name": limit.name,
         "queue": limit.id.queue,
-        "tenant": limit.id.name if limit.id.scope in ("tenant", "overall") else None,
+        "tenant": tenant_by_scope.get(limit.id.scope),
         "task": limit.id.name if limit.id.scope == "task" else None,
         "concurrency": limit.concurrency,
         "percent": limit.percent,

@@ -27,9 +27,12 @@ every_page = pytest.mark.parametrize(
 
 
 def get_anchors(page: Path) -> set[str]:
-    """Return the anchors of a page's headings, as GitHub generates them."""
+    """Return the anchors of a page's headings, as GitHub and mkdocstrings generate them."""
+    objects = set(re.findall(r"^::: (.*)$", page.read_text(), re.MULTILINE))
     headings = re.findall(r"^#+ (.*)$", BLOCK.sub("", page.read_text()), re.MULTILINE)
-    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return objects | {
+        re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings
+    }
 
 
 def resolve_command(words: list[str]) -> tuple[click.Command, list[str]]:

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import ast
+import inspect
+import json
 import re
 import sys
+from dataclasses import is_dataclass
+from enum import EnumMeta
+from pkgutil import resolve_name
 from types import SimpleNamespace
 
 import pytest
 
 import celery_strategies
+from celery_strategies import admin, testing
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.settings import Settings, load_settings
 from celery_strategies.settings.validators import VALIDATORS
@@ -49,6 +55,58 @@ def test_the_generated_page_is_up_to_date(page: str) -> None:
     )
 
 
-def test_every_public_name_is_documented() -> None:
-    headings = re.findall(r"(?m)^### (.+)", (REFERENCE / "python.md").read_text())
-    assert set(celery_strategies.__all__) - set(headings) == {"__version__", "NO_TENANT"}
+def get_documented_objects() -> dict[str, object]:
+    """Return what the pages ask mkdocstrings to render, by import path."""
+    text = (REFERENCE / "python.md").read_text() + (REFERENCE / "client.md").read_text()
+    return {path: resolve_name(path) for path in re.findall(r"(?m)^::: (.+)", text)}
+
+
+@pytest.mark.parametrize(
+    "module", [celery_strategies, admin, testing], ids=lambda module: module.__name__
+)
+def test_every_exported_name_is_documented(module) -> None:
+    documented = list(get_documented_objects().values())
+    for name in set(module.__all__) - {"__version__"}:
+        assert getattr(module, name) in documented, name
+
+
+def test_every_field_of_a_public_class_is_documented() -> None:
+    for path, value in get_documented_objects().items():
+        if is_dataclass(value) or hasattr(value, "_fields") or isinstance(value, EnumMeta):
+            names = getattr(value, "__members__", None) or inspect.get_annotations(value)
+            described = re.findall(r"(?m)^    (\w+): ", inspect.getdoc(value))
+            assert set(names) - {"stored"} <= set(described), path
+
+
+def test_the_json_output_has_exactly_the_documented_keys(app, make_worker, send, command, clock):
+    celery_strategies.setup(app)
+    with celery_strategies.tenant("acme"):
+        send("a")
+    make_worker().drain()
+    command("set-limit --queue jobs --tenant * --rate 30/m")
+    command("pause --queue jobs")
+    status = json.loads(command("status --json"))
+    tenant = json.loads(command("tenants --json"))[0]
+    limit = json.loads(command("limits --json"))[0]
+    assert (limit["queue"], limit["tenant"], limit["task"], limit["rate"]) == (
+        "jobs",
+        "*",
+        None,
+        0.5,
+    )
+    samples = {
+        "Status": status,
+        "Queue": status["queues"]["jobs"],
+        "Task": status["tasks"]["work"],
+        "Totals": status["tasks"]["work"]["totals"],
+        "Worker": status["workers"][0],
+        "Tenant": tenant,
+        "Usage": tenant["usage"],
+        "Wait": status["queues"]["jobs"]["wait"],
+        "Limit": limit,
+        "Finding": json.loads(command("doctor --json"))[0],
+        "Retention": json.loads(command("retention --json")),
+    }
+    for title, table in split_sections((REFERENCE / "json.md").read_text(), r"## (\w+)").items():
+        first_column = " ".join(re.findall(r"(?m)^\|(.+?)\|", table))
+        assert set(re.findall(r"`(\w+)`", first_column)) == set(samples[title]), title

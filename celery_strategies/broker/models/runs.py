@@ -30,23 +30,29 @@ from celery_strategies.broker.models.messages import (
 
 
 class RunOutcome(str, Enum):
-    """How a run has ended."""
+    """How a run has ended.
 
-    #: It has not ended yet.
+    Attributes:
+        RUNNING: It has not ended yet.
+        SUCCEEDED: The task has returned.
+        FAILED: The job has failed, and was not retried.
+        RETRIED: The task has called ``retry()``.
+        BACKED_OFF: The task has raised ``Backoff``.
+        YIELDED: The job has given up its slot at a checkpoint. Its next run continues the same attempt.
+        REQUEUED: The task has rejected its message, or a shutdown has interrupted it.
+        CRASHED: Its process has died.
+        LOST: Its worker has stopped sending heartbeats. The run's end is then the time at which that was noticed.
+        CANCELLED: The job was cancelled while it ran.
+    """
+
     RUNNING = "running"
     SUCCEEDED = "succeeded"
     FAILED = "failed"
-    #: The task has called ``retry()``.
     RETRIED = "retried"
-    #: The task has raised ``Backoff``.
     BACKED_OFF = "backed off"
-    #: The job has given up its slot at a checkpoint. Its next run continues the same attempt.
     YIELDED = "yielded"
-    #: The task has rejected its message, or a shutdown has interrupted it.
     REQUEUED = "requeued"
-    #: Its process has died.
     CRASHED = "crashed"
-    #: Its worker has stopped sending heartbeats. The run's end is then the time at which that was noticed.
     LOST = "lost"
     CANCELLED = "cancelled"
 
