@@ -144,7 +144,8 @@ def describe_order(
     strategy: str | CustomStrategy, queues: Sequence[str], *, priority_across_queues: bool
 ) -> str:
     """Return the order of a worker's fetches in words, such as ``from mail, sms in turn, and by priority only...``."""
-    names, name = ", ".join(queues), get_strategy_name(strategy)
+    names = ", ".join(queues)
+    name = get_strategy_name(strategy)
     choice = f"{names} in the order of {name}"
     if name in DEFINITIONS:
         choice = DEFINITIONS[name].choice.format(names)

@@ -39,8 +39,8 @@ MODULE_SETTINGS = ("imports", "include", "INSTALLED_APPS")
 
 def configures_package(conf: Any) -> bool:
     """Return whether a loaded configuration names the package, its pool, or one of its settings or URL schemes."""
-    modules = [each for name in MODULE_SETTINGS for each in maybe_list(conf.get(name)) or ()]
-    urls = [each for name in URL_SETTINGS for each in maybe_list(getattr(conf, name)) or ()]
+    modules = [module for name in MODULE_SETTINGS for module in maybe_list(conf.get(name)) or ()]
+    urls = [url for name in URL_SETTINGS for url in maybe_list(getattr(conf, name)) or ()]
     schemes = {str(url).partition("://")[0] for url in urls}
     setting = re.compile(
         f"(?i)({re.escape(conf.prefix or '')})?(celery_)?strategies_({'|'.join(SETTINGS)})"

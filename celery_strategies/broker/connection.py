@@ -83,7 +83,8 @@ class RedisConnection:
         self._used_at = 0.0
         self._lock = threading.Lock()
         #: When an attempt to connect has last failed, in ``time.monotonic()`` seconds, and why.
-        self.connect_failed_at, self.connect_error = 0.0, ""
+        self.connect_failed_at = 0.0
+        self.connect_error = ""
         #: Whether to resend once if an open connection turns out to be dead, as a rarely used one often is.
         self.retry_stale = False
         #: Seconds for which to resend while a cluster redirects the call. Slots and the sidecar retry by themselves.
@@ -180,7 +181,8 @@ class RedisConnection:
     def _round_trip(self, commands: Sequence[Command]) -> list[Reply]:
         """Send commands, read all pending replies, and return the replies to these commands."""
         raw = self._send(commands)
-        replies, is_demoted = [], False
+        replies = []
+        is_demoted = False
         try:
             while self._pending_replies:
                 try:
@@ -206,7 +208,8 @@ class RedisConnection:
 
     def _send(self, commands: Sequence[Command]) -> AbstractConnection:
         """Write commands to the socket, connecting first if necessary, and return the connection used."""
-        data, self._used_at = pack_commands(commands), time.monotonic()
+        data = pack_commands(commands)
+        self._used_at = time.monotonic()
         if self._raw is None:
             self._server_index = self._connector.server_index
             try:

@@ -33,7 +33,8 @@ SENT_AT_HEADER = "fair_sent"
 #: The message property with the Unix time at which the delay of a debounced call, or of a back-off, ends.
 DUE_AT_PROPERTY = "due_at"
 #: The message property with a job's latest runs, and how many it has at most. See ``EarlierRuns``.
-EARLIER_RUNS_PROPERTY, MAX_RUNS = "earlier_runs", 10
+EARLIER_RUNS_PROPERTY = "earlier_runs"
+MAX_RUNS = 10
 #: The message property with the id of a job's workflow. See ``publishing/workflows.py``.
 WORKFLOW_PROPERTY = "workflow_id"
 #: The message property with what a job has saved. See ``Checkpoint``.
@@ -61,7 +62,8 @@ REVOKED_FIELD = "revoked"
 #: For how many seconds Redis keeps a revoked id.
 REVOKE_TTL = 30 * 86_400
 #: Weights are bounded because a weight such as 1e-17 would exhaust the precision of the queue's virtual time.
-MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
+MIN_WEIGHT = 1e-6
+MAX_WEIGHT = 1e6
 
 # The data layout
 
@@ -87,7 +89,8 @@ MIN_LARGE_LEVEL = 7
 #: Virtual times are integers, which Redis parses much faster than fractions. One job (or, when sharing by time, one
 #: second) at weight 1 takes ``TURN_UNITS * TIE_RANGE``. Every weight up to 16 divides ``TURN_UNITS``, so equal shares
 #: tie exactly, and the remainder modulo ``TIE_RANGE`` breaks the tie.
-TURN_UNITS, TIE_RANGE = 720720, 4096
+TURN_UNITS = 720720
+TIE_RANGE = 4096
 #: How many tenants with running jobs a fetch compares, the least loaded first. Tenants with the same weight and the
 #: same number of running jobs count as one.
 MAX_CANDIDATES = 16
@@ -117,7 +120,8 @@ RUN_TIME_SMOOTHING = 8
 #: Fields of a queue's hash ``run_times``, for ``_least_busy.lua``: the queue's recent run time, its last start, and
 #: the slots that jobs without a tenant have borrowed.
 RECENT_FIELD = f"{ID_SEPARATOR}recent"
-STARTED_AT_FIELD, BORROWED_FIELD = f"{ID_SEPARATOR}started_at", f"{ID_SEPARATOR}borrowed"
+STARTED_AT_FIELD = f"{ID_SEPARATOR}started_at"
+BORROWED_FIELD = f"{ID_SEPARATOR}borrowed"
 #: The field of that hash with the recent run time of the jobs without a tenant.
 NO_TENANT_RECENT_FIELD = f"{ID_SEPARATOR}no_tenant_recent"
 #: A queue begins to borrow only after it has started nothing for this long, because finding its next tenant is costly.
@@ -143,11 +147,15 @@ MAX_TENANT_NAME_BYTES = 512
 MAX_USAGE_NAMES = 50
 #: Two fields of the hashes in which scripts count: the time of the first count, and the failures of the tenants
 #: beyond ``MAX_USAGE_NAMES``.
-COUNTED_AT_FIELD, OTHER_TENANTS_FIELD = f"{ID_SEPARATOR}at", f"{ID_SEPARATOR}others"
+COUNTED_AT_FIELD = f"{ID_SEPARATOR}at"
+OTHER_TENANTS_FIELD = f"{ID_SEPARATOR}others"
 #: The defaults of ``Retention``. The age is in seconds.
-RETENTION_MAX_JOBS, RETENTION_MAX_AGE = 10_000, 30 * 86_400
+RETENTION_MAX_JOBS = 10_000
+RETENTION_MAX_AGE = 30 * 86_400
 #: By default, the failed jobs of all queues may take this share of ``maxmemory``, within these bounds.
-FAILED_SHARE, MIN_FAILED_BYTES, MAX_FAILED_BYTES = 0.1, 500_000, 50_000_000
+FAILED_SHARE = 0.1
+MIN_FAILED_BYTES = 500_000
+MAX_FAILED_BYTES = 50_000_000
 #: The default on a server that does not tell its ``maxmemory``. The smallest hosted plans have 25 MB.
 FALLBACK_FAILED_BYTES = 2_500_000
 #: Above this share of ``maxmemory``, finished jobs are dropped, and backlogs are not sorted: see ``_room.lua``.

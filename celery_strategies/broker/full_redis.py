@@ -26,7 +26,8 @@ def write_even_if_full(channel: Any, command: str, key: str, *arguments: str) ->
     except ResponseError as error:
         if not is_out_of_memory(error):
             raise
-    prefix, source = channel.global_keyprefix, load_script("write_when_full").source
+    prefix = channel.global_keyprefix
+    source = load_script("write_when_full").source
     nothing = Keys(KombuNames(prefix)).nothing
     return client.execute_command("EVAL", source, 2, key, nothing, prefix, command, key, *arguments)
 

@@ -99,7 +99,8 @@ class Functions:
     def on_disconnect(self) -> None:
         """Make the next :meth:`is_ready` check that the server still has the library. It may have restarted."""
         if self._loaded:
-            self._loaded, self._next_attempt = None, -math.inf
+            self._loaded = None
+            self._next_attempt = -math.inf
 
     def _load(self, library: Script) -> None:
         """Load the library unless the server has it, and check that its functions can be called."""
@@ -117,7 +118,8 @@ class Functions:
                 self._add(library, names)
             ping = _get_prefix(library) + "ping"
             self._connection.execute("FCALL", ping, 1, self._keys.nothing, self._keys.prefix)
-            self._loaded, self._prefix = library, _get_prefix(library)
+            self._loaded = library
+            self._prefix = _get_prefix(library)
 
     def _add(self, library: Script, others: list[str]) -> None:
         """Load the library, and delete the oldest of the *others* that are too many."""

@@ -45,7 +45,8 @@ class MarkerConnection:
     def __init__(
         self, broker: Broker, store: Store, queues: Sequence[QueueSpec], timeout: float
     ) -> None:
-        self._store, self._timeout = store, timeout
+        self._store = store
+        self._timeout = timeout
         self._keys = keys = store.keys
         self._markers = {keys.marker(queue.name).encode(): queue for queue in queues}
         self._counters = {keys.last_marker(queue.name).encode(): queue for queue in queues}

@@ -70,12 +70,16 @@ class StorePool:
 
     def __init__(self, broker: Broker, limit: int = 1, shortage: Shortage | None = None) -> None:
         """Create the first store, which connects on first use."""
-        self._broker, self._limit, self._shortage = broker, limit, shortage
+        self._broker = broker
+        self._limit = limit
+        self._shortage = shortage
         self._idle = self._create_queue()
         self._idle.put(broker.open_store(self.connection_class))
         #: Guards the counts of stores and the flags. It is never held during a wait.
         self._lock = threading.Lock()
-        self._size, self._opening, self._has_timer = 1, 0, False
+        self._size = 1
+        self._opening = 0
+        self._has_timer = False
         self._needed_at = self._next_growth_at = 0.0
         self._has_logged_failure = False
 
@@ -143,7 +147,8 @@ class StorePool:
     def _call_later(self, delay: float, function: Callable[[], None]) -> None:
         """Call a function that may wait for Redis, in the background and after *delay* seconds."""
         timer = threading.Timer(delay, function)
-        timer.name, timer.daemon = "Connections", True
+        timer.name = "Connections"
+        timer.daemon = True
         with suppress(RuntimeError):  # The process is exiting, or has too many threads.
             timer.start()
 
@@ -170,7 +175,8 @@ class StorePool:
             self._on_growth_failure(refusal)
             return
         with self._lock:
-            self._size, self._opening = self._size + 1, self._opening - 1
+            self._size = self._size + 1
+            self._opening = self._opening - 1
             had_timer, self._has_timer = self._has_timer, True
         self._idle.put(store)
         if not had_timer:
@@ -222,7 +228,8 @@ def _open_spare(store: Store) -> str | None:
         info = store.get_server_info("clients")
     except REDIS_ERRORS as error:
         return str(error).rstrip(".")
-    used, allowed = int(info.get("connected_clients", 0)), int(info.get("maxclients", 0))
+    used = int(info.get("connected_clients", 0))
+    allowed = int(info.get("maxclients", 0))
     if allowed and used > MAX_SERVER_SHARE * allowed:
         return f"{used} of its {allowed} connections are in use"
     return None

@@ -81,7 +81,8 @@ def push_messages(channel: Any, batch: Batch) -> Replies:
 
 def _push_part(channel: Any, prefix: str, batch: Batch) -> Replies:
     """Do the work of :func:`push_messages` for one key prefix."""
-    keys, scripted = get_channel_keys(channel, prefix), dict[int, ScriptedMessage]()
+    keys = get_channel_keys(channel, prefix)
+    scripted = dict[int, ScriptedMessage]()
     with get_plain_client(channel, prefix).pipeline(transaction=False) as pipeline:
         for (_, name), messages in batch.items():
             for is_plain, group in groupby(messages, lambda message: isinstance(message, str)):
@@ -130,7 +131,8 @@ def run_script(channel: Any, prefix: str, name: str, *arguments: str) -> Any:
     """Run ``<name>.lua`` over a channel. Raises the errors of redis-py, on which Kombu tries again."""
     from redis.exceptions import NoScriptError, ResponseError
 
-    keys, client = get_channel_keys(channel, prefix), get_plain_client(channel, prefix)
+    keys = get_channel_keys(channel, prefix)
+    client = get_plain_client(channel, prefix)
     script = load_script(name, keys.names)
     try:
         with suppress(NoScriptError):

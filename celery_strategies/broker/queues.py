@@ -18,7 +18,8 @@ def is_broadcast(queue: Queue) -> bool:
 
 def build_queue_options(queue: Queue, settings: Settings) -> QueueOptions:
     """Return the fair share, limit and ordering options that the settings give a queue."""
-    limits, share_by_time = settings.limits, settings.fair_share_by == "time"
+    limits = settings.limits
+    share_by_time = settings.fair_share_by == "time"
     options = QueueOptions(
         single_active=queue.name in settings.single_active_consumer
         or bool((queue.queue_arguments or {}).get("x-single-active-consumer")),

@@ -216,14 +216,16 @@ def _expand_key(match: re.Match[str]) -> str:
         KeyError: The key has no template.
         ValueError: The key has the wrong number of arguments.
     """
-    name, arguments = match[1], match[2] or ""
+    name = match[1]
+    arguments = match[2] or ""
     if name == "kombu_list":  # _keys.lua defines it.
         return match[0]
     if name == "unacked_index":
         return "(ARGV[1] .. kombu_names.UNACKED_INDEX_KEY)"
     # The parts alternate between text and the names of parameters.
     template = get_templates()[name]
-    texts, values = PARAMETER.split(template)[::2], re.findall(_ARGUMENT, arguments)
+    texts = PARAMETER.split(template)[::2]
+    values = re.findall(_ARGUMENT, arguments)
     if len(values) != len(texts) - 1:
         raise ValueError(f"{match[0]} does not fit the template {template}")
     terms = ["key_root"]

@@ -29,9 +29,13 @@ logger = logging.getLogger(__name__)
 #: A pause is renewed until the failover ends, so it also ends soon if the sidecar dies.
 PAUSE_MS = 2000
 #: Seconds for which writes are paused at most: while no replica has been promoted, and in all.
-PROMOTION_TIMEOUT, FAILOVER_TIMEOUT = 5, 30
+PROMOTION_TIMEOUT = 5
+FAILOVER_TIMEOUT = 30
 #: In seconds.
-SOCKET_TIMEOUT, POLL_INTERVAL, PING_INTERVAL, RECONNECT_DELAY = 1, 0.05, 30, 1
+SOCKET_TIMEOUT = 1
+POLL_INTERVAL = 0.05
+PING_INTERVAL = 30
+RECONNECT_DELAY = 1
 
 Address = tuple[str, int]
 

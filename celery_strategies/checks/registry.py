@@ -72,7 +72,7 @@ class Finding:
 
 def remove_silenced(findings: Iterable[Finding], settings: Settings) -> list[Finding]:
     """Return the findings that ``strategies_silenced_checks`` does not name."""
-    return [each for each in findings if each.check not in settings.silenced_checks]
+    return [finding for finding in findings if finding.check not in settings.silenced_checks]
 
 
 def register(scope: Scope) -> Callable[[CheckT], CheckT]:

@@ -84,16 +84,16 @@ def poll_stock_workers(app: Celery, own_workers: Collection[str] = ()) -> dict[s
         try:
             replies = mailbox.multi_call("active_queues", timeout=POLL_TIMEOUT)
             queues = {
-                name: each[name] for each in replies for name in each if name not in own_workers
+                name: reply[name] for reply in replies for name in reply if name not in own_workers
             }
             stats = mailbox.call(list(queues), "stats", timeout=POLL_TIMEOUT) if queues else []
         except errors:
             return {}  # Other checks report a server that is full or unreachable.
     return {
         name: {queue["name"] for queue in queues[name] or ()}
-        for each in stats
-        for name in each
-        if "pool" in each[name] and "strategies" not in each[name]
+        for reply in stats
+        for name in reply
+        if "pool" in reply[name] and "strategies" not in reply[name]
     }
 
 

@@ -80,7 +80,8 @@ class ClusterBackend(celery_redis.RedisBackend):
             """Run the script, and also report a claim that already has this call's token."""
             ready, difference, size, is_claimed = script(keys=keys, args=args, client=client)
             if not is_claimed and size and ready == int(size) + int(difference or 0):
-                claim_key, token = keys[-1], args[-1]
+                claim_key = keys[-1]
+                token = args[-1]
                 is_claimed = bytes_to_str(self.get(claim_key)) == token
             return [ready, difference, size, is_claimed]
 

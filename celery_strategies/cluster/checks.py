@@ -59,7 +59,8 @@ def _check_shards(
     cluster: Cluster, partition_map: PartitionMap, with_workers: Collection[str]
 ) -> Iterator[Finding]:
     """Warn about shards that have several busy partitions, and about those that have a partition but no replica."""
-    shards, names_by_primary = cluster.get_shards(), defaultdict[Address, list[str]](list)
+    shards = cluster.get_shards()
+    names_by_primary = defaultdict[Address, list[str]](list)
     mapped = {name for names in partition_map.by_queue.values() for name in names}
     for name in partition_map.names:
         primary = cluster.get_primary(get_slot(partition_map.get_key_prefix(name)))
@@ -71,7 +72,7 @@ def _check_shards(
             renamed = next(name for name in reversed(names) if name != DEFAULT_PARTITION)
             slot = get_slot(partition_map.get_key_prefix(renamed))
             hint = f"add a shard, and move hash slot {slot} of {renamed} there"
-            if free := [each for each in shards if not names_by_primary.get(each)]:
+            if free := [shard for shard in shards if not names_by_primary.get(shard)]:
                 better = _find_name(cluster, renamed, free[0])
                 hint = f"move hash slot {slot} of {renamed} to {free[0]}, or rename the partition to {better}"
             message = (
@@ -86,4 +87,6 @@ def _check_shards(
 def _find_name(cluster: Cluster, name: str, primary: Address) -> str:
     """Return a name like *name* whose hash slot belongs to a primary."""
     candidates = (f"{name}-{number}" for number in count(1))
-    return next(each for each in candidates if cluster.get_primary(get_slot(each)) == primary)
+    return next(
+        candidate for candidate in candidates if cluster.get_primary(get_slot(candidate)) == primary
+    )

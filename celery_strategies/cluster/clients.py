@@ -20,7 +20,8 @@ from celery_strategies.cluster.nodes import Address, Cluster, ClusterUnreachable
 T = TypeVar("T")
 
 #: The bounds of the doubling delay between two attempts, in seconds.
-MIN_RETRY_DELAY, MAX_RETRY_DELAY = 0.01, 0.25
+MIN_RETRY_DELAY = 0.01
+MAX_RETRY_DELAY = 0.25
 #: Those of the result backend's commands that are safe to repeat. For scripts, see ``ClusterBackend``.
 IDEMPOTENT_COMMANDS = ("GET", "SET", "DEL", "EXPIRE", "EVAL", "EVALSHA")
 #: Those with which Celery reads the members of a chord, in a transaction.
@@ -34,7 +35,8 @@ def retry_refused(operation: Callable[[], T], timeout: float, *, is_idempotent: 
 
     An idempotent operation is also repeated if a node has failed before it replied.
     """
-    deadline, delay = math.inf, 0.0
+    deadline = math.inf
+    delay = 0.0
     while True:
         try:
             return operation()
@@ -68,10 +70,12 @@ class RetryingClient(redis.Redis):
 
         def execute_with_retry(*args: Any, **kwargs: Any) -> Any:
             """Run the transaction. A refusal after ``WATCH`` is a WatchError, on which the caller starts over."""
-            commands, scripts = list(pipeline.command_stack), set(pipeline.scripts)
+            commands = list(pipeline.command_stack)
+            scripts = set(pipeline.scripts)
 
             def attempt() -> Any:
-                pipeline.command_stack, pipeline.scripts = list(commands), set(scripts)
+                pipeline.command_stack = list(commands)
+                pipeline.scripts = set(scripts)
                 pipeline.connection_pool = self.get_pool(commands[0][0] if commands else ())
                 return execute(*args, **kwargs)
 

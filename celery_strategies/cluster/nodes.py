@@ -23,7 +23,8 @@ from celery_strategies.utils import is_number
 #: Seconds for which a refused command is resent. With the default ``cluster-node-timeout``, a failover takes up to 25.
 DEFAULT_FAILOVER_TIMEOUT = 30
 #: In seconds. Without these, a client would wait forever for a primary that is frozen and has been replaced.
-DEFAULT_SOCKET_TIMEOUT, DEFAULT_CONNECT_TIMEOUT = 10, 2
+DEFAULT_SOCKET_TIMEOUT = 10
+DEFAULT_CONNECT_TIMEOUT = 2
 #: Near the start of a packed command or transaction.
 _PUBLISHING_COMMAND = re.compile(rb"\n(LPUSH|PUBLISH|EVAL|EVALSHA|SCRIPT)\r")
 #: The shortest time between two ``CLUSTER SLOTS`` of one process, in seconds.
@@ -158,7 +159,8 @@ class Cluster:
         """
         topology = self._topology
         if topology.is_stale and time.monotonic() >= topology.next_discovery:
-            topology.shards, topology.is_stale = self._discover(), False
+            topology.shards = self._discover()
+            topology.is_stale = False
             topology.next_discovery = time.monotonic() + DISCOVERY_INTERVAL
         if (shard := topology.shards[slot]) is None:
             topology.is_stale = True
@@ -195,7 +197,8 @@ class Cluster:
 
     def report_failure(self, address: Address) -> None:
         """Note that a node may be down, and may have been replaced."""
-        self._topology.is_stale, self._topology.last_failed_node = True, address
+        self._topology.is_stale = True
+        self._topology.last_failed_node = address
 
     def report_move(self, slot: int, target: str, sender: Address) -> None:
         """Follow a ``MOVED`` reply at once. The next discovery finds the other slots that have moved."""
@@ -295,7 +298,9 @@ class ClusterConnection(redis.Connection):
         publish_waits: bool = False,
         **params: Any,
     ) -> None:
-        self.cluster, self._locate, self._stall_timeout = cluster, locate, stall_timeout
+        self.cluster = cluster
+        self._locate = locate
+        self._stall_timeout = stall_timeout
         self._publish_waits = publish_waits
         super().__init__(**params)
 

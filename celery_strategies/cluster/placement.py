@@ -55,7 +55,9 @@ def place_in_partition(
         for error in find_spanning_limits(app, settings.limits, partition_map):
             raise error
         # The limits of jobs that were left behind have moved on with their queues. They must apply here as well.
-        if all(partition in partition_map.get_partitions(each.name) for each in _get_lists(queues)):
+        if all(
+            partition in partition_map.get_partitions(queue.name) for queue in _get_lists(queues)
+        ):
             limit_errors = describe_foreign_limits(app, settings.limits, partition_map, partition)
     options = get_confining_options(connection, partition)
     placement = WorkerPlacement(options, limit_errors, may_drain=settings.partition is not None)

@@ -31,7 +31,9 @@ def find_spanning_limits(
         for name in get_limit_names(task, configured):
             tasks_by_limit.setdefault(name, []).append(task)
     for name, tasks in tasks_by_limit.items():
-        partitions = {each for task in tasks for each in get_task_partitions(task, partition_map)}
+        partitions = {
+            partition for task in tasks for partition in get_task_partitions(task, partition_map)
+        }
         if len(partitions) > 1:
             routes = ", ".join(f"{task.name} to queue {get_task_queue(task)}" for task in tasks)
             yield ImproperlyConfigured(

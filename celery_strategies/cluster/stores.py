@@ -71,7 +71,8 @@ class ClusterPartitions(Partitions):
     def __init__(
         self, connection: Connection, timeout: float = REPLY_TIMEOUT, store: Store | None = None
     ) -> None:
-        self._connection, self._timeout = connection, timeout
+        self._connection = connection
+        self._timeout = timeout
         self.map = get_partition_map(connection)
         self.mapped_queues = self.map.by_queue
         self._copiers: dict[Store, RevokeCopier] = {}

@@ -63,15 +63,15 @@ def parse_seeds(urls: list[str]) -> list[Address]:
     """
     parts = [url_to_parts(url) for url in urls]
     if any(
-        each._replace(hostname=parts[0].hostname, port=parts[0].port) != parts[0] for each in parts
+        part._replace(hostname=parts[0].hostname, port=parts[0].port) != parts[0] for part in parts
     ):
         raise ImproperlyConfigured(
             "the URLs of a cluster must differ only in host and port: "
             "repeat the scheme, the credentials and the options in each"
         )
     return [
-        Address(each.hostname or "127.0.0.1", each.port or kombu_redis.DEFAULT_PORT)
-        for each in parts
+        Address(part.hostname or "127.0.0.1", part.port or kombu_redis.DEFAULT_PORT)
+        for part in parts
     ]
 
 
@@ -216,7 +216,8 @@ class Channel(_KombuChannel):
         if partition != self.partition:
             kwargs["connection_pool"] = self._get_partition_pool(key_prefix)
         client = _PrefixedClient(global_keyprefix=key_prefix, **kwargs)
-        client.failover_timeout, client.is_ping_optional = timeout, self._is_routing
+        client.failover_timeout = timeout
+        client.is_ping_optional = self._is_routing
         return client
 
     def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:

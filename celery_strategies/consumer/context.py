@@ -128,7 +128,8 @@ class WorkerContext(SlotContext):
 
     def _start_sidecar(self) -> SidecarProcess:
         """Start the sidecar. If the broker has a credential provider, the sidecar gets a relay to this process."""
-        servers, credentials_fd = list(self.broker.servers), None
+        servers = list(self.broker.servers)
+        credentials_fd = None
         if self._has_credential_provider:
             servers = [server.clone(credential_provider=None) for server in servers]
             credentials_fd = create_anonymous_file()

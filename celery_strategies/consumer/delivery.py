@@ -175,7 +175,8 @@ class Delivery:
         if isinstance(outcome, Finished):
             self.slot.pending_ack = self.reservation.tag
         else:
-            tag, entry = self.reservation.tag, self.slot.state.stats_entry
+            tag = self.reservation.tag
+            entry = self.slot.state.stats_entry
             max_deliveries = self.context.settings.max_deliveries
             ending = Ending(tag, self.started_at is not None, entry, max_deliveries)
             write = partial(outcome.write, ending=ending)

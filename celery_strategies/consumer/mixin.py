@@ -235,7 +235,8 @@ class StrategyConsumerMixin(ConsumerMixin):
     def _order_queues(self) -> tuple[Sequence[QueueSpec], Strategy]:
         """Return the queues and the strategy for a fetch. A custom strategy runs here, and the others in Redis."""
         context = self._slot.context
-        queues, strategy = context.control_log.queues, context.settings.strategy
+        queues = context.control_log.queues
+        strategy = context.settings.strategy
         if isinstance(strategy, str):
             return queues, strategy
         named = {queue.name: queue for queue in queues if not is_broadcast_queue(queue.name)}
@@ -260,7 +261,8 @@ class StrategyConsumerMixin(ConsumerMixin):
 
     def _report_next_job(self) -> bool:
         """Claim and report one failed or cancelled job of the worker's queues, and return whether there was one."""
-        slot, context = self._slot, self._slot.context
+        slot = self._slot
+        context = self._slot.context
         slot.table.worker.has_unreported_jobs = False
         claim_ms = int(context.settings.short_lease * 1000)
         with slot.stores.acquire() as store:

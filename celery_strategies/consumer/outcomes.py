@@ -105,7 +105,8 @@ class BackedOff(Outcome):
     sets_timer = True
 
     def write(self, store: Store, ending: Ending) -> None:
-        tag, entry = ending.tag, ending.stats_entry
+        tag = ending.tag
+        entry = ending.stats_entry
         store.back_off(tag, self.properties, self.delay, self.target, entry, self.starts_over)
 
 
@@ -118,7 +119,8 @@ class Failed(Outcome):
     with_arguments: bool = True
 
     def write(self, store: Store, ending: Ending) -> None:
-        tag, entry = ending.tag, ending.stats_entry
+        tag = ending.tag
+        entry = ending.stats_entry
         store.keep_failed(tag, self.error, entry, with_arguments=self.with_arguments)
 
 
@@ -131,5 +133,6 @@ class Aborted(Outcome):
     traceback: str = ""
 
     def write(self, store: Store, ending: Ending) -> None:
-        tag, started = ending.tag, ending.has_started
+        tag = ending.tag
+        started = ending.has_started
         store.fail_job(tag, self.reason, self.cause, started=started, traceback=self.traceback)

@@ -74,11 +74,14 @@ class Slot:
 
     def fetch(self, queues: Sequence[QueueSpec], strategy: Strategy) -> Reservation | None:
         """Send the pending ack and reserve the next job, in one call. Record the result in the slot table."""
-        context, worker, state = self.context, self.table.worker, self.state
+        context = self.context
+        worker = self.table.worker
+        state = self.state
         wakeup_number = worker.wakeup_number
         is_woken = wakeup_number != worker.answered_wakeup
         state.call_number += 1
-        self._fetched_at, had_job = time.monotonic(), self.table.phases[self.index] >= Phase.FETCHED
+        self._fetched_at = time.monotonic()
+        had_job = self.table.phases[self.index] >= Phase.FETCHED
         if is_short(worker):
             close_unused_connections()
         store = self.stores.get(for_job=had_job or is_woken)
@@ -127,7 +130,8 @@ class Slot:
 
     def _get_wakeup_queue(self) -> str:
         """Return the queue of the last wakeup. If the queues have changed since, the sidecar sets all markers."""
-        queues, position = self.context.control_log.queues, self.table.worker.wakeup_queue
+        queues = self.context.control_log.queues
+        position = self.table.worker.wakeup_queue
         return queues[position].name if position < len(queues) else ""
 
     def call_with_retry(self, operation: Callable[[Store], T], *, has_started: bool = False) -> T:

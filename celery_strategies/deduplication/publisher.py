@@ -118,7 +118,10 @@ class _Publisher:
     def __init__(
         self, app: Celery, task: Task, declaration: UniqueDeclaration, options: dict[str, Any]
     ) -> None:
-        self._app, self._task, self._declaration, self._options = app, task, declaration, options
+        self._app = app
+        self._task = task
+        self._declaration = declaration
+        self._options = options
         self._kind: Literal["call", "step", "retry"] = "call"
         # A signature has ``reply_to`` once it is frozen, after which others may wait for its id.
         self._is_awaited = any(map(options.get, ("reply_to", "group_id", "chord", "chain", "link")))
@@ -228,7 +231,9 @@ class _Publisher:
 
     def _build_call(self, queue: str, priority: int, envelope: dict[str, Any]) -> UniqueCall:
         """Describe the call for the script."""
-        headers, properties, now = envelope["headers"], envelope["properties"], time.time()
+        headers = envelope["headers"]
+        properties = envelope["properties"]
+        now = time.time()
         task_id = str(headers.get("id") or properties["correlation_id"])
         tenants = self._identify_tenant(headers)
         # An exchange may route the message to several queues, each of which needs its copy.

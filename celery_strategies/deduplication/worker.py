@@ -32,7 +32,8 @@ def add_debounce_lock(delivery: TaskDelivery) -> None:
 
 def claim_start(delivery: TaskDelivery, call: Call) -> Outcome | None:
     """Free a key that is held until the start. A later call may make a debounced job wait, or supersede it."""
-    claim, tag = UniqueClaim.from_envelope(delivery.envelope), delivery.reservation.tag
+    claim = UniqueClaim.from_envelope(delivery.envelope)
+    tag = delivery.reservation.tag
     if not claim or not call.task:
         return None
     if claim.mode == "end":

@@ -44,7 +44,8 @@ from celery_strategies.settings import LimitRule
 logger = get_logger(__name__)
 
 #: Seconds by which a job of an unknown task is postponed. The delay grows by a tenth of the time already waited.
-MIN_UNKNOWN_TASK_DELAY, MAX_UNKNOWN_TASK_DELAY = 1, 30
+MIN_UNKNOWN_TASK_DELAY = 1
+MAX_UNKNOWN_TASK_DELAY = 30
 
 #: Returns the limits that a task declares for a job with these arguments and this tenant. Raises LimitError.
 LimitFunction: TypeAlias = Callable[
@@ -82,7 +83,8 @@ def admit(delivery: TaskDelivery, call: Call, gates: Iterable[Gate]) -> Outcome 
 
 def discard_if_expired_or_revoked(delivery: TaskDelivery, call: Call) -> Outcome | None:
     """Stop a job that Celery will discard, so that it waits for nothing. Celery itself checks revoked stamps."""
-    task_id, expires = call.fields.get("id"), call.fields.get("expires")
+    task_id = call.fields.get("id")
+    expires = call.fields.get("expires")
     has_expired = expires and not delivery.resumes and _parse_time(expires, "expires") < time.time()
     if delivery.reservation.is_cancelled:
         # Not through Celery's set of revoked ids, which would also stop later jobs with this id.
@@ -129,11 +131,14 @@ def wait_for_pause(delivery: TaskDelivery, call: Call) -> Outcome | None:
 
 def wait_for_other_worker(delivery: TaskDelivery, call: Call) -> Outcome | None:
     """Postpone a job whose task is unknown here, until ``strategies_unknown_task_grace`` has passed."""
-    context, slot, queue = delivery.context, delivery.slot, delivery.reservation.queue
+    context = delivery.context
+    slot = delivery.slot
+    queue = delivery.reservation.queue
     if call.task_name in context.config.task_names:
         # Only this process lacks the task, as a spawned child may. The job would wait for this very worker.
         return None
-    task_id, grace_ms = str(call.fields.get("id")), int(context.settings.unknown_task_grace * 1000)
+    task_id = str(call.fields.get("id"))
+    grace_ms = int(context.settings.unknown_task_grace * 1000)
     waited_ms = slot.call_with_retry(
         lambda store: store.track_unknown_task(delivery.reservation.tag, call.task_name, grace_ms)
     )
@@ -176,7 +181,7 @@ def _acquire(delivery: TaskDelivery, limits: list[TaskLimit]) -> Throttled | Non
     if (
         admission
         and delivery.reservation.throttled_by
-        and any(each.cost is not None for each in limits)
+        and any(limit.cost is not None for limit in limits)
     ):
         # The fetch has set the timer of the next waiter for a cost of 1, and this call has moved it.
         delivery.slot.request_promotion()

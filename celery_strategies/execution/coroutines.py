@@ -54,7 +54,8 @@ class Reply:
     def __init__(
         self, call: asyncio.Future[None] | None = None, then: Callable[[], None] = lambda: None
     ) -> None:
-        self._call, self._then = call, then
+        self._call = call
+        self._then = then
 
     def __await__(self) -> Generator[Any, None, None]:
         if self._call is not None:
@@ -223,7 +224,8 @@ def _ignore_once_over(task: Task, method_name: str) -> None:
 
     @wraps(method)
     def call_unless_over(*args: Any, **kwargs: Any) -> object:
-        job, task_id = _current_coroutine.get(), args[0] if args else kwargs.get("task_id")
+        job = _current_coroutine.get()
+        task_id = args[0] if args else kwargs.get("task_id")
         is_for_other_job = isinstance(task_id, str) and task_id != task.request.id
         if job is None or not job.is_over or is_for_other_job:
             return method(*args, **kwargs)
@@ -356,7 +358,8 @@ class EventLoopThread:
                 except BaseException:
                     loop.call_soon_threadsafe(loop.stop)
                     raise
-                self._loop, self._probe_sent_at = loop, None
+                self._loop = loop
+                self._probe_sent_at = None
             return self._loop
 
     def is_current(self) -> bool:
@@ -378,16 +381,20 @@ class EventLoopThread:
 
         Call this periodically from another thread.
         """
-        loop, sent_at, now = self._loop, self._probe_sent_at, time.monotonic()
+        loop = self._loop
+        sent_at = self._probe_sent_at
+        now = time.monotonic()
         if loop is None:
             return 0
         if sent_at is None:
-            self._probe_sent_at, self._has_warned = now, False
+            self._probe_sent_at = now
+            self._has_warned = False
             loop.call_soon_threadsafe(setattr, self, "_probe_sent_at", None)
             return 0
         if now - sent_at > BLOCKING_THRESHOLD and not self._has_warned:
             self._has_warned = True
-            task, frame = asyncio.current_task(loop), sys._current_frames()[self._thread.ident or 0]
+            task = asyncio.current_task(loop)
+            frame = sys._current_frames()[self._thread.ident or 0]
             logger.warning(
                 "%s blocks the event loop: use asyncio.to_thread() for this:\n%s",
                 task and task.get_name(),

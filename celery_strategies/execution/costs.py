@@ -48,7 +48,8 @@ def settle_cost(cost: float, limit: str | None = None) -> Awaitable[None]:
     """
     if not is_valid_cost(cost):
         raise LimitError(f"settle_cost: cost = {cost!r}: must be {COST_RULE}")
-    delivery, call = get_current_delivery(), coroutines.direct_call.get()
+    delivery = get_current_delivery()
+    call = coroutines.direct_call.get()
     if call or not isinstance(delivery, TaskDelivery) or upstream.is_nested(delivery.request.task):
         if task := call[0] if call else task_stack.top:
             get_cost_limit_name(task, limit)

@@ -31,7 +31,8 @@ running_deliveries: dict[object, CurrentDelivery] = {}
 
 def call_as_current(delivery: CurrentDelivery, function: Callable[[], T]) -> T:
     """Call a function with a job as the current one."""
-    ident, token = get_ident(), current_delivery.set(delivery)
+    ident = get_ident()
+    token = current_delivery.set(delivery)
     running_deliveries[ident] = delivery
     try:
         with HiddenBlocks():

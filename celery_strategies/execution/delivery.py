@@ -145,7 +145,8 @@ class TaskDelivery(Delivery):
         if outcome := super().open():
             return outcome
         #: The values of ``settle_cost`` by the name of the limit, and a lock that keeps its calls to Redis in order.
-        self.real_costs, self.costs_lock = dict[str, float](), threading.Lock()
+        self.real_costs = dict[str, float]()
+        self.costs_lock = threading.Lock()
         features.on_open(self)
         return None
 
@@ -198,8 +199,11 @@ class TaskDelivery(Delivery):
 
     def _start(self) -> Outcome | None:
         """Ack the job unless it has ``acks_late``, and mark it as running. Return an outcome if it must not start."""
-        request, slot, state = self.request, self.slot, self.slot.state
-        task, task_name = request.task, request.type
+        request = self.request
+        slot = self.slot
+        state = self.slot.state
+        task = request.task
+        task_name = request.type
         slot.table.set_label(slot.index, f"{task_name}[{request.id}]")
         if not task.acks_late and not self.ack_early():
             return Lost()
@@ -233,7 +237,8 @@ class TaskDelivery(Delivery):
 
     def set_hard_deadline(self, timeout: float = math.inf) -> None:
         """Make the job end at its hard time limit, or in *timeout* seconds if that is sooner."""
-        state, deadline = self.slot.state, time.monotonic() + timeout
+        state = self.slot.state
+        deadline = time.monotonic() + timeout
         self.time_limit = timeout if deadline < self._hard_deadline else self.time_limits.hard
         state.time_limit = self.time_limit or math.inf
         state.hard_deadline = min(deadline, self._hard_deadline)
@@ -244,7 +249,8 @@ class TaskDelivery(Delivery):
         Before and after the task's function, the wait does not count. Otherwise a full Redis would fail a whole
         backlog, job by job, and discard work that is done. A job that has met a limit gets no such time.
         """
-        state, now = self.slot.state, time.monotonic()
+        state = self.slot.state
+        now = time.monotonic()
         if not (self.is_in_function or self.has_soft_timed_out or self.has_timed_out):
             self._hard_deadline += seconds
             state.hard_deadline += seconds
@@ -338,7 +344,8 @@ class TaskDelivery(Delivery):
             if self.has_retried:
                 self.preserve_retry_order()
             return
-        request, (failed, value, _) = self.request, result
+        request = self.request
+        (failed, value, _) = result
         if not failed and not self.has_retried:
             request.on_success(result)
             self.count_as("succeeded", request.type)
@@ -358,7 +365,8 @@ class TaskDelivery(Delivery):
         if isinstance(reason, Exception) and (
             not upstream.REPORTS_REJECT or should_keep_failed(request.task, self.message)
         ):
-            text, traceback = truncate_line(repr(reason)), describe_failure(value).traceback
+            text = truncate_line(repr(reason))
+            traceback = describe_failure(value).traceback
             cause = FailureCause.REPORTED if upstream.REPORTS_REJECT else FailureCause.ERROR
             self.settle(Aborted(f"rejected: {text}", cause, traceback))
         elif is_retry or error is None or isinstance(error, Ignore):
@@ -377,7 +385,8 @@ class TaskDelivery(Delivery):
 
     def _report_escaped(self, error: BaseException) -> None:
         """Tell the request about an exception that has escaped the tracer. Call this while handling the exception."""
-        is_exit, is_child = not isinstance(error, Exception), self.slot.is_child_process
+        is_exit = not isinstance(error, Exception)
+        is_child = self.slot.is_child_process
         is_lost = is_exit and not upstream.HANDLES_EXIT
         if is_child and (is_lost or upstream.is_terminating()):
             raise error  # This child ends. The main process settles the message.
@@ -418,12 +427,14 @@ class TaskDelivery(Delivery):
         """Return the outcome that suspends the limits which an exception names, and puts the job back."""
         task = self.request.task
         # A worker's copy of a broadcast job has a rate_limit of its own.
-        own = [each for each in self.limits if not (each.per_worker and self.is_broadcast_copy)]
+        own = [limit for limit in self.limits if not (limit.per_worker and self.is_broadcast_copy)]
         if backoff.limit is None:
-            own = [each for each in own if each.is_keyed] or own
+            own = [limit for limit in own if limit.is_keyed] or own
         else:
             own = [
-                each for each in own if backoff.limit in (each.name, each.name.partition("[")[0])
+                limit
+                for limit in own
+                if backoff.limit in (limit.name, limit.name.partition("[")[0])
             ]
             if not own:
                 logger.error(
@@ -431,12 +442,13 @@ class TaskDelivery(Delivery):
                     task.name,
                     backoff.limit,
                 )
-        envelope, now = self.envelope, time.time()
+        envelope = self.envelope
+        now = time.time()
         times = {
             BACKOFF_SINCE_PROPERTY: self._get_backoff_start() or now,
             DUE_AT_PROPERTY: round(now + backoff.delay, 3),
         }
-        target = [LimitId.for_task(each.name) for each in own] or task.name
+        target = [LimitId.for_task(limit.name) for limit in own] or task.name
         starts_over = self.hooks.starts_over() and not (self.request.expires or self.expires)
         properties = encode_properties(envelope, **self.hooks.get_properties(), **times)
         return BackedOff(properties, backoff.delay, target, starts_over)
@@ -449,7 +461,8 @@ class TaskDelivery(Delivery):
     def settle(self, outcome: Outcome) -> None:
         """First send the costs that Redis lacks, and call the hooks."""
         if self.limits and self.outcome is None and self.real_costs not in ({}, self.sent_costs):
-            tag, costs = self.reservation.tag, self.real_costs.copy()
+            tag = self.reservation.tag
+            costs = self.real_costs.copy()
             self.slot.call_with_retry(
                 lambda store: store.settle_costs(tag, costs), has_started=True
             )

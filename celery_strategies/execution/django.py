@@ -31,10 +31,10 @@ def is_in_transaction() -> bool:
     if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
         return False
     return any(
-        not all(block._from_testcase for block in each.atomic_blocks)
-        if each.in_atomic_block
-        else each.connection is not None and not each.autocommit
-        for each in sys.modules["django.db"].connections.all(initialized_only=True)
+        not all(block._from_testcase for block in database.atomic_blocks)
+        if database.in_atomic_block
+        else database.connection is not None and not database.autocommit
+        for database in sys.modules["django.db"].connections.all(initialized_only=True)
     )
 
 

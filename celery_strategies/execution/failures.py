@@ -35,7 +35,8 @@ from celery_strategies.execution.requests import to_protocol_2, verify_body
 from celery_strategies.upstream.app import stores_results
 
 #: In characters.
-MAX_REASON_LENGTH, MAX_TRACEBACK_LENGTH = 1000, 16_000
+MAX_REASON_LENGTH = 1000
+MAX_TRACEBACK_LENGTH = 16_000
 #: Seconds by which the clocks of two workers may differ.
 CLOCK_TOLERANCE = 60
 #: Seconds by which a local time may be behind UTC.
@@ -90,11 +91,13 @@ def describe_failure(
     *original* is the exception that the task has raised, if known.
     """
     error = unwrap_exception(info) if original is None else original
-    name, message = type(error).__name__, safe_repr(error)
+    name = type(error).__name__
+    message = safe_repr(error)
     with suppress(Exception):  # From the exception's own __str__.
         message = str(error)
     if isinstance(error, UnpickleableExceptionWrapper):
-        name, message = str(error.exc_cls_name), ", ".join(map(safe_str, error.exc_args or ()))
+        name = str(error.exc_cls_name)
+        message = ", ".join(map(safe_str, error.exc_args or ()))
     traceback = _shorten(info.traceback or "", MAX_TRACEBACK_LENGTH)
     return ExceptionDetails(name, _shorten(message, MAX_REASON_LENGTH), traceback)
 
@@ -141,7 +144,7 @@ def describe_retry(task: Task, error: BaseException) -> str:
 def get_private_tasks(app: Celery) -> set[str]:
     """Return the tasks with ``keep_failed=False``, whose arguments must not stay in Redis after a job's end."""
     return {
-        name for name, each in app.tasks.copy().items() if not getattr(each, "keep_failed", True)
+        name for name, task in app.tasks.copy().items() if not getattr(task, "keep_failed", True)
     }
 
 
@@ -164,7 +167,8 @@ def decode_again(message: Any) -> Any:
 
 def find_task_names(payload: object) -> Iterator[str]:
     """Yield the task of each signature in a message's body, however deeply it is nested."""
-    pending, seen = [payload], set()
+    pending = [payload]
+    seen = set()
     while pending:
         value = pending.pop()
         if isinstance(value, (dict, list, tuple)) and id(value) not in seen:
@@ -248,7 +252,8 @@ def _find_result_owner(
     tolerance = CLOCK_TOLERANCE
     if done_at.tzinfo is None:
         # Celery's own backends mean UTC, but a database may have converted it.
-        done_at, tolerance = done_at.replace(tzinfo=timezone.utc), tolerance + ZONE_TOLERANCE
+        done_at = done_at.replace(tzinfo=timezone.utc)
+        tolerance = tolerance + ZONE_TOLERANCE
     if done_at.timestamp() >= failure.fetched_at:
         return "this job"
     return "earlier job" if done_at.timestamp() < failure.fetched_at - tolerance else None

@@ -32,7 +32,8 @@ def verify_body(message: Message) -> Any:
         ContentDisallowed: The content type is not in ``message.accept``.
         DecodeError: The body is empty or malformed, or its signature is wrong.
     """
-    body, accept = message.payload, message.accept or ()
+    body = message.payload
+    accept = message.accept or ()
     # Kombu skips the serializer in these two cases. The body is then just a part of the envelope, which is JSON.
     if not message.body:
         raise DecodeError("the body is empty")

@@ -89,7 +89,8 @@ logger = get_logger(__name__)
 #: Seconds between two calls of ``Slot.check_while_idle``.
 MAX_IDLE_WAIT = 10
 #: Seconds after which a job for stock workers returns to its queue, and between two such returns of one process.
-STOCK_OFFER_DELAY, STOCK_OFFER_INTERVAL = 1, 0.01
+STOCK_OFFER_DELAY = 1
+STOCK_OFFER_INTERVAL = 0.01
 
 #: What Celery calls a task's strategy: the function that turns a message into a request and submits it.
 MessageHandler: TypeAlias = Callable[..., object]
@@ -141,7 +142,8 @@ class TaskConsumer(StrategyConsumerMixin):
 
     def _process_delivery(self, delivery: TaskDelivery) -> None:
         """Pass a job to Celery's task handler. If that raises, keep the job: its outcome may not be recorded."""
-        self.delivery, token = delivery, held_delivery.set(delivery)
+        self.delivery = delivery
+        token = held_delivery.set(delivery)
         delivery.message.accept = self.runner.accept_content
         try:
             self.runner.handle_message(delivery.message)
@@ -251,7 +253,8 @@ class TaskRunner(Consumer):
     ) -> None:
         """Pass a job to Celery's strategy if its body is verified and it passes all gates. Otherwise settle it."""
         verify_body(message)
-        delivery, fields = get_task_delivery(message), get_task_fields(message)
+        delivery = get_task_delivery(message)
+        fields = get_task_fields(message)
         if self._required_header:
             self._check_producer(message.headers, fields)
         outcome = admit(delivery, Call(task.name, fields, get_limits, task), self._gates)
@@ -410,7 +413,8 @@ class TaskRunner(Consumer):
         message = request.message
         if content_type:
             # The strategy has already decoded the body, so the tracer need not.
-            body, content_type = message.payload, None
+            body = message.payload
+            content_type = None
         delivery = get_task_delivery(message)
         delivery.request = request
         if delivery.expires:

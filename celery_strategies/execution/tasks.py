@@ -84,7 +84,11 @@ def _observe_retry(retry: Callable[..., object]) -> Callable[..., object]:
     """Return a ``Task.retry`` whose exception :func:`get_retry_cause` can see."""
 
     def retry_with_cause(*args: object, **kwargs: object) -> object:
-        causes = (each for each in (kwargs.get("exc"), *args) if isinstance(each, BaseException))
+        causes = (
+            argument
+            for argument in (kwargs.get("exc"), *args)
+            if isinstance(argument, BaseException)
+        )
         token = _retry_cause.set(next(causes, None))
         try:
             return retry(*args, **kwargs)

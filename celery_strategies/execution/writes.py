@@ -39,7 +39,8 @@ logger = get_logger(__name__)
 T = TypeVar("T")
 
 #: The delay between two attempts grows by the first value, up to the second. In seconds.
-DELAY_STEP, MAX_DELAY = 0.1, 1.0
+DELAY_STEP = 0.1
+MAX_DELAY = 1.0
 FULL_REMEDY = (
     ". To make room, run `celery strategies jobs cancel` with --tenant or --queue. "
     "`celery strategies doctor` names the largest backlog"
@@ -60,7 +61,8 @@ def repeat_write(
     """
     attempts = count()
     while True:
-        tried_at, attempt = time.monotonic(), next(attempts)
+        tried_at = time.monotonic()
+        attempt = next(attempts)
         try:
             return write()
         except Exception as error:
@@ -95,7 +97,8 @@ def _get_waiting_delivery() -> TaskDelivery | None:
 
 def _log_wait(delivery: TaskDelivery, reason: str) -> None:
     """Log that a slot waits, at most once in ``ERROR_LOG_INTERVAL`` for each worker."""
-    worker, now = delivery.slot.table.worker, time.monotonic()
+    worker = delivery.slot.table.worker
+    now = time.monotonic()
     if now > worker.next_write_log_at:
         worker.next_write_log_at = now + ERROR_LOG_INTERVAL
         logger.error(

@@ -110,7 +110,8 @@ class ControlLog:
             self.queues = tuple(entry.queue for entry in self._entries)
             for command in _drop_superseded(commands):
                 apply(command)
-            self._offset, self._version = offset + len(data), version
+            self._offset = offset + len(data)
+            self._version = version
 
     def _compact(self) -> None:
         """Rewrite the log in place, keeping the current queues and settings and the last ``MAX_REVOKED`` revokes."""

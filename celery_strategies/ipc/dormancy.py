@@ -33,7 +33,8 @@ class Dormancy:
     """
 
     def __init__(self, table: SlotTable, fds: tuple[int, int], sidecar_wakeup: WakeupPipe) -> None:
-        self._table, self._worker = table, table.worker
+        self._table = table
+        self._worker = table.worker
         self.ended = WakeupPipe(fds)
         self._sidecar_wakeup = sidecar_wakeup
 

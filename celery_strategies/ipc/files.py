@@ -27,7 +27,8 @@ def encode_frame(value: object) -> bytes:
 
 def decode_frames(data: bytes) -> tuple[list[Any], bytes]:
     """Return the values of the complete frames in *data*, and the bytes of a trailing incomplete frame."""
-    values, offset = [], 0
+    values = []
+    offset = 0
     while (start := offset + _LENGTH.size) <= len(data):
         end = start + _LENGTH.unpack_from(data, offset)[0]
         if end > len(data):

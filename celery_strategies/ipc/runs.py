@@ -84,7 +84,8 @@ class RunLog:
     def read(self) -> Iterator[RunPart]:
         """Yield what the slots have run since the last call, including the jobs that are still running."""
         # The table is read first. The end of a slot's earlier job is then certain to be in the files.
-        now, running = monotonic(), {}
+        now = monotonic()
+        running = {}
         for slot, state in enumerate(self._table.slots):
             # The second comparison notices a slot that has moved on to its next job during the read.
             if (job := state.running_job) and (run := state.run) and state.running_job == job:
@@ -92,14 +93,17 @@ class RunLog:
         for record in self._take_records():
             try:
                 index, number, ended_at, run = record.split(b" ", 3)
-                slot, job = int(index), int(number)
+                slot = int(index)
+                job = int(number)
                 running.pop((slot, job), None)
                 yield self._measure(slot, job, run, float(ended_at), now)
             except (ValueError, IndexError):  # A write may have been cut short.
                 continue
         for (slot, job), run in running.items():
-            part, state = self._measure(slot, job, run, now, now), self._table.slots[slot]
-            state.reported_until, state.reported_job = now - part.age + part.seconds, job
+            part = self._measure(slot, job, run, now, now)
+            state = self._table.slots[slot]
+            state.reported_until = now - part.age + part.seconds
+            state.reported_job = job
             yield part
 
     def _measure(self, slot: int, job: int, run: bytes, until: float, now: float) -> RunPart:
@@ -116,7 +120,8 @@ class RunLog:
     def _take_records(self) -> list[bytes]:
         """Return the new records of both files, and make the slots append to the other file from now on."""
         worker = self._table.worker
-        active, idle = self._fds[worker.run_file], self._fds[1 - worker.run_file]
+        active = self._fds[worker.run_file]
+        idle = self._fds[1 - worker.run_file]
         # A slot may have chosen this file just before the last switch, and written to it just after.
         late = _read_from(idle, worker.run_file_offset)
         os.ftruncate(idle, 0)

@@ -67,7 +67,8 @@ class SharedState:
 
         The loss of a connection is not logged, because the next attempt usually succeeds.
         """
-        worker, now = self.table.worker, time.monotonic()
+        worker = self.table.worker
+        now = time.monotonic()
         if isinstance(error, ConnectFailed) and now > worker.next_connect_log_at:
             worker.next_connect_log_at = now + ERROR_LOG_INTERVAL
         elif isinstance(error, ResponseError) and now > worker.next_error_log_at:

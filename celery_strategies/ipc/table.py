@@ -12,7 +12,8 @@ from typing import ClassVar, TypeAlias
 from celery_strategies.broker.models import DeliveryTag, JobStage
 
 #: In bytes.
-MAX_LABEL_SIZE, MAX_RUN_SIZE = 256, 1280
+MAX_LABEL_SIZE = 256
+MAX_RUN_SIZE = 1280
 
 #: Declares a field of ``MAX_RUN_SIZE`` bytes.
 LongBytes: TypeAlias = bytes

@@ -45,7 +45,8 @@ async def publish(*signatures: Signature) -> list[AsyncResult]:
         results = await publish(sync.s("acme"), sync.s("bolt"))
         ```
     """
-    loop, threads = asyncio.get_running_loop(), _get_threads(os.getpid())
+    loop = asyncio.get_running_loop()
+    threads = _get_threads(os.getpid())
     return await loop.run_in_executor(threads, copy_context().run, publish_batch, signatures)
 
 
@@ -65,7 +66,8 @@ def publish_batch(signatures: Sequence[Signature]) -> list[AsyncResult]:
     app = signatures[0].app
     messages: Batch = defaultdict(list)
     with app.producer_pool.acquire(block=True) as producer:
-        channel, previous = producer.channel, current_batch.set(messages)
+        channel = producer.channel
+        previous = current_batch.set(messages)
         try:
             with capture_messages(channel, messages):
                 results = [signature.apply_async(producer=producer) for signature in signatures]
@@ -76,7 +78,10 @@ def publish_batch(signatures: Sequence[Signature]) -> list[AsyncResult]:
             for call, reply in push_messages(channel, messages)
         }
     others = {own: job_id for own, job_id in ids.items() if job_id != own}
-    return [copy_result(each, others[each.id]) if each.id in others else each for each in results]
+    return [
+        copy_result(result, others[result.id]) if result.id in others else result
+        for result in results
+    ]
 
 
 def copy_result(result: AsyncResult[Any], task_id: str) -> AsyncResult[Any]:

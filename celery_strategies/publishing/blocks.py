@@ -57,7 +57,10 @@ class TenantBlock:
         self.has_ended = False
 
     def __enter__(self) -> None:
-        counts = {each.alias: len(each.run_on_commit) for each in _get_django_connections()}
+        counts = {
+            connection.alias: len(connection.run_on_commit)
+            for connection in _get_django_connections()
+        }
         _entries.set((*_entries.get(), _Entry(self, _get_running_job(), counts)))
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:

@@ -51,8 +51,8 @@ def _predict_tenants(
         members = canvas["kwargs"]["tasks"] if isinstance(canvas, dict) else canvas
         return {
             name
-            for each in members
-            for name in _predict_tenants(app, settings, each, args, inherited)
+            for member in members
+            for name in _predict_tenants(app, settings, member, args, inherited)
         }
     if kind in ("chain", "chord"):
         parts = canvas["kwargs"]

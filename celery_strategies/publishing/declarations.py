@@ -126,8 +126,8 @@ def _iter_wrapped(wrapper: object, seen: set[int]) -> Iterator[Callable[..., obj
 def _is_django_task(value: object) -> bool:
     """Return whether a value is a task of ``django.tasks``."""
     return any(
-        each.__name__ == "Task" and each.__module__ in DJANGO_TASK_MODULES
-        for each in type(value).__mro__
+        base.__name__ == "Task" and base.__module__ in DJANGO_TASK_MODULES
+        for base in type(value).__mro__
     )
 
 

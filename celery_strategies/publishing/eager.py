@@ -43,7 +43,8 @@ class _Canvas:
         """Begin the next step, or the next member of a group, and return what it inherits: at most one entry."""
         if group_id is None or group_id != self.group_id:
             self.inherited = self.ended if len(self.ended) == 1 else self.inherited
-            self.ended, self.group_id = {}, group_id
+            self.ended = {}
+            self.group_id = group_id
         return self.inherited
 
 
@@ -104,7 +105,8 @@ def _add_headers(
     task: Task, settings: Settings, options: dict[str, Any], parent: Headers | None
 ) -> None:
     """Add the headers to the arguments of ``apply``, by describing the call to the sender as a message."""
-    args, kwargs = options.get("args") or (), options.get("kwargs") or {}
+    args = options.get("args") or ()
+    kwargs = options.get("kwargs") or {}
     options["task_id"] = options.get("task_id") or uuid()
     routed: dict[str, Any] = {
         name: options.get(name, getattr(task, name, None))
@@ -125,4 +127,6 @@ def _add_headers(
     options["headers"] = routed["headers"]
     for key, name in links.items():
         if embed[key]:
-            options[name] = [canvas.maybe_signature(each, task.app) for each in embed[key]]
+            options[name] = [
+                canvas.maybe_signature(signature, task.app) for signature in embed[key]
+            ]

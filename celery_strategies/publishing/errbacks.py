@@ -49,7 +49,8 @@ def add_step_headers(embed: dict[str, Any], headers: Mapping[str, object]) -> No
 
 def copy_canvas(signature: SignatureDict, headers: Mapping[str, object]) -> SignatureDict:
     """Copy a signature, adding default headers to each job in it."""
-    options, kwargs = signature.get("options") or {}, signature.get("kwargs") or {}
+    options = signature.get("options") or {}
+    kwargs = signature.get("kwargs") or {}
     links = _copy_steps(options, ("link", "link_error", "chain", "chord"), headers)
     signature = {**signature, "options": {**options, **links}}
     if signature.get("subtask_type") not in ("chain", "group", "chord"):
@@ -67,7 +68,7 @@ def _copy_steps(
     return {
         name: copy_canvas(value, headers)
         if isinstance(value, Mapping)
-        else [copy_canvas(each, headers) for each in value]
+        else [copy_canvas(item, headers) for item in value]
         for name in names
         if (value := fields.get(name))
     }
@@ -79,7 +80,8 @@ def _copy_with_headers(signature: SignatureDict, headers: Mapping[str, object]) 
         tasks = [_copy_with_headers(task, headers) for task in signature["kwargs"]["tasks"]]
         return {**signature, "kwargs": {**signature["kwargs"], "tasks": tasks}}
     options = signature.get("options") or {}
-    own, name_header = options.get("headers") or {}, next(iter(headers))
+    own = options.get("headers") or {}
+    name_header = next(iter(headers))
     if own.get(name_header, headers[name_header]) != headers[name_header]:
         return signature  # Another tenant must not get this one's weight and limit.
     return {**signature, "options": {**options, "headers": {**headers, **own}}}
@@ -89,7 +91,8 @@ def _copy_with_errback_headers(
     signature: SignatureDict, headers: Mapping[str, object]
 ) -> SignatureDict:
     """Copy a signature, adding default headers to its errbacks and those of nested signatures."""
-    options, kwargs = dict(signature.get("options") or {}), dict(signature.get("kwargs") or {})
+    options = dict(signature.get("options") or {})
+    kwargs = dict(signature.get("kwargs") or {})
     if PARENT_OPTION in options:
         headers = options[PARENT_OPTION]
     if errbacks := maybe_list(options.get("link_error") or []):

@@ -136,7 +136,7 @@ def _locate(channel: Any, queue: str) -> tuple[list[OperatorStore], tuple[int, .
 def _borrow_stores(channel: Any, queue: str | None = None) -> list[OperatorStore]:
     """Return the stores of a queue's partitions, or of all. Only a cluster's channel has several."""
     if hasattr(channel, "get_key_prefixes"):
-        return [_borrow_store(channel, each) for each in channel.get_key_prefixes(queue)]
+        return [_borrow_store(channel, prefix) for prefix in channel.get_key_prefixes(queue)]
     return [_borrow_store(channel, channel.global_keyprefix)]
 
 

@@ -161,7 +161,9 @@ def get_job_limits(
     """
     limits = []
     for declaration in _get_declarations(task, configured):
-        name, key, part = declaration.name or task.name, None, "key"
+        name = declaration.name or task.name
+        key = None
+        part = "key"
         try:
             if declaration.key is not None:
                 if (value := declaration.key(*args, **kwargs)) is None:
@@ -188,7 +190,11 @@ def get_job_limits(
 def get_cost_limit_name(task: Task, name: str | None) -> str:
     """Return the name of a task's limit with a cost, by default its only one. Raise LimitError if there is none."""
     declarations: Sequence[LimitDeclaration] = get_declaration(task, LIMITS_ATTRIBUTE) or ()
-    names = sorted(each.name or task.name for each in declarations if each.cost is not None)
+    names = sorted(
+        declaration.name or task.name
+        for declaration in declarations
+        if declaration.cost is not None
+    )
     if not names:
         raise LimitError(f"settle_cost: task {task.name} has no limit with a cost")
     if name is None and len(names) == 1:
@@ -208,11 +214,11 @@ def get_limit_names(task: Task, configured: LimitSettings) -> list[str]:
     """Return the names of a task's limits. They have the placeholders ``[TENANT]`` and ``[KEY]``."""
     return [
         _build_name(
-            each.name or task.name,
-            "TENANT" if each.per_tenant else None,
-            "KEY" if each.key else None,
+            declaration.name or task.name,
+            "TENANT" if declaration.per_tenant else None,
+            "KEY" if declaration.key else None,
         )
-        for each in _get_declarations(task, configured)
+        for declaration in _get_declarations(task, configured)
     ]
 
 
@@ -239,7 +245,7 @@ def find_declared_rule(app: Celery, configured: LimitSettings, name: str) -> Lim
 def validate_limits(task: Task, settings: Settings) -> None:
     """Raise ImproperlyConfigured for a limit for each tenant where jobs have no tenants, and would all share it."""
     if not settings.fair_share and any(
-        each.per_tenant for each in _get_declarations(task, settings.limits)
+        declaration.per_tenant for declaration in _get_declarations(task, settings.limits)
     ):
         raise invalid_setting(
             f"limit of task {task.name}: per_tenant", True, "requires strategies_fair_share"
@@ -337,8 +343,12 @@ def _get_declarations(task: Task, configured: LimitSettings) -> Sequence[LimitDe
     if not configured.per_tenant:
         return declarations
     return [
-        each._replace(per_tenant=configured.per_tenant.get(each.name or task.name, each.per_tenant))
-        for each in declarations
+        declaration._replace(
+            per_tenant=configured.per_tenant.get(
+                declaration.name or task.name, declaration.per_tenant
+            )
+        )
+        for declaration in declarations
     ]
 
 

@@ -36,7 +36,8 @@ def tenant_middleware(get_tenant: Callable[[Any], object]) -> Callable[[Any], An
         ```
     """
     sync = import_module("asgiref.sync")  # Installed with Django.
-    name, is_async = getattr(get_tenant, "__name__", "get_tenant"), iscoroutinefunction(get_tenant)
+    name = getattr(get_tenant, "__name__", "get_tenant")
+    is_async = iscoroutinefunction(get_tenant)
     label = f"the middleware {name}"
 
     def build_block(request: Any, awaited: object) -> TenantBlock:

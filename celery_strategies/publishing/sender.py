@@ -168,9 +168,11 @@ class StrategiesSender:
         """Add the tenant and group headers to the publish options and to later steps. Return the message to send."""
         if isinstance(message.body, dict):  # Task protocol 1 keeps all fields in the body.
             fields = embed = message.body
-            args, kwargs = fields["args"], fields["kwargs"]
+            args = fields["args"]
+            kwargs = fields["kwargs"]
         else:
-            fields, (args, kwargs, embed) = message.headers, message.body
+            fields = message.headers
+            (args, kwargs, embed) = message.body
         explicit = options.get("headers") or {}
         job = OutgoingJob(
             task=name,
@@ -182,7 +184,8 @@ class StrategiesSender:
             headers=MappingProxyType(explicit),
             app=self._app,
         )
-        headers, is_retry = dict(explicit), bool(fields["retries"])
+        headers = dict(explicit)
+        is_retry = bool(fields["retries"])
         parent = options.pop(PARENT_OPTION, None)
         for spec in self._header_specs:
             resolved, is_from_block = resolve_headers(

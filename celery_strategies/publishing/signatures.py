@@ -24,7 +24,11 @@ def check_functions(
     target: Any, holder: Any, decorator: str, functions: Mapping[str, object]
 ) -> None:
     """Check the callables among a decorator's arguments: now if *target* is a task, and else in :func:`check_task`."""
-    new = [(f"{name} of @{decorator}", each) for name, each in functions.items() if callable(each)]
+    new = [
+        (f"{name} of @{decorator}", function)
+        for name, function in functions.items()
+        if callable(function)
+    ]
     if isinstance(target, Task):
         _validate(type(target), new)
     elif new:
@@ -74,11 +78,11 @@ def _share_a_call(*signatures: Signature) -> bool:
 
     For each number of positional arguments, it is enough to try the call that adds only the required keywords.
     """
-    for count in range(max(len(each.parameters) for each in signatures) + 1):
+    for count in range(max(len(signature.parameters) for signature in signatures) + 1):
         keywords = {
             parameter.name: None
-            for each in signatures
-            for position, parameter in enumerate(each.parameters.values())
+            for signature in signatures
+            for position, parameter in enumerate(signature.parameters.values())
             if parameter.default is Parameter.empty
             and (
                 parameter.kind is Parameter.KEYWORD_ONLY
@@ -86,8 +90,8 @@ def _share_a_call(*signatures: Signature) -> bool:
             )
         }
         try:
-            for each in signatures:
-                each.bind(*range(count), **keywords)
+            for signature in signatures:
+                signature.bind(*range(count), **keywords)
         except TypeError:
             continue
         return True

@@ -282,7 +282,8 @@ def call_resolver(
 
 def get_own_headers(spec: HeaderSpec, job: OutgoingJob, settings: Settings) -> Resolution | None:
     """Return validated headers from the caller, a block or the resolver, or None if none of them sets a name."""
-    explicit, subject = job.headers, f"task {job.task}"
+    explicit = job.headers
+    subject = f"task {job.task}"
     is_explicit = spec.name_header in explicit
     value, source = get_block_value() if spec.kind == "tenant" and not is_explicit else (None, "")
     is_from_block = value is not None
@@ -292,7 +293,9 @@ def get_own_headers(spec: HeaderSpec, job: OutgoingJob, settings: Settings) -> R
     elif spec.resolver is not None and not is_from_block:
         source = f"{spec.setting} returned"
         resolve = partial(call_resolver, spec.setting, spec.resolver, subject=subject)
-        values = {parse_tenant_name(each): each for each in map(resolve, _iter_calls(job))}
+        values = {
+            parse_tenant_name(resolved): resolved for resolved in map(resolve, _iter_calls(job))
+        }
         value = NO_TENANT if len(values) > 1 else next(iter(values.values()), None)
 
     def describe(error: ValueError) -> FairShareError:

@@ -29,7 +29,8 @@ class ThrottleFilter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         """Return False if a similar record was logged within the interval."""
         first_argument = record.args[0] if isinstance(record.args, tuple) and record.args else None
-        key, now = f"{record.msg} {first_argument}", time.monotonic()
+        key = f"{record.msg} {first_argument}"
+        now = time.monotonic()
         if now - self.last_logged.get(key, -LOG_INTERVAL) < LOG_INTERVAL:
             return False
         self.last_logged[key] = now

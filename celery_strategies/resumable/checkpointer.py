@@ -91,7 +91,9 @@ class Checkpointer:
         #: Whether it may resume from that state. Without its lock, another job may have changed the work since.
         self._has_initial_state = self.has_unread_state and not has_lost_lock
         self.progress = None if has_lost_lock else self._initial.progress
-        self._task_name, self._task_id, self._accept = task.name if task else "", task_id, accept
+        self._task_name = task.name if task else ""
+        self._task_id = task_id
+        self._accept = accept
         self._serializer = str(task.serializer) if task else "json"
         if has_lost_lock:
             logger.warning(

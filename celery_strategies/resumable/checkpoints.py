@@ -86,7 +86,8 @@ def last_checkpoint(default: Any = None) -> Any:
 
 def get_checkpointer() -> Checkpointer:
     """Return the current job's checkpointer, unless the caller is in a task that the job has called or applied."""
-    delivery, call = get_current_delivery(), direct_call.get()
+    delivery = get_current_delivery()
+    call = direct_call.get()
     if call is None:
         if isinstance(delivery, TaskDelivery) and not upstream.is_nested(delivery.request.task):
             return get_job_checkpointer(delivery)

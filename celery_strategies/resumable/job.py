@@ -50,7 +50,8 @@ from celery_strategies.upstream import worker as upstream
 logger = get_logger(__name__)
 
 #: A job calls Redis once in this many seconds on average, and may use up one second's worth of calls at once.
-CALL_INTERVAL, BURST_SECONDS = 0.1, 1
+CALL_INTERVAL = 0.1
+BURST_SECONDS = 1
 #: Seconds without a call after one has failed.
 ERROR_DELAY = 1
 
@@ -90,19 +91,22 @@ class JobCheckpointer(Checkpointer, RunHooks):
     _is_closed = False
 
     def __init__(self, delivery: TaskDelivery) -> None:
-        request, locks = delivery.request, delivery.locks
-        initial, accept = Checkpoint.from_envelope(delivery.envelope), delivery.message.accept or ()
+        request = delivery.request
+        locks = delivery.locks
+        initial = Checkpoint.from_envelope(delivery.envelope)
+        accept = delivery.message.accept or ()
         super().__init__(
             request.task, str(request.id), (), initial, accept, delivery.has_kept_locks
         )
         # A reference cycle would keep a large message in memory.
         self._delivery: TaskDelivery = weakref.proxy(delivery)
-        self._stores, self._timeout = delivery.blocking_stores, get_checkpoint_timeout(request.task)
+        self._stores = delivery.blocking_stores
+        self._timeout = get_checkpoint_timeout(request.task)
         self._time_slice = get_time_slice(request.task, delivery.context.settings)
         self._is_locked = bool(locks)
         #: The seconds after which this run loses a lock that has a duration. A yield would then void its state.
         self._lock_duration = min(
-            (each.duration_ms / 1000 or math.inf for each in locks), default=math.inf
+            (lock.duration_ms / 1000 or math.inf for lock in locks), default=math.inf
         )
         #: The seconds that this run has needed to get back to the state of the last one.
         self._catch_up_time = 0.0
@@ -113,7 +117,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
         #: By whether a checkpoint could yield. Frequent progress reports must not use up the calls of those that can.
         self._next_call_at = dict.fromkeys((False, True), -math.inf)
         #: Held while the job's values change, and during a call to Redis.
-        self._lock, self._call_lock = threading.Lock(), threading.Lock()
+        self._lock = threading.Lock()
+        self._call_lock = threading.Lock()
 
     # What the task calls
 
@@ -177,7 +182,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
 
     def _take_call(self, can_resume: bool) -> bool:
         """Return whether this checkpoint may call Redis. In a shutdown, the first that could yield always may."""
-        now, due_at = time.monotonic(), self._next_call_at[can_resume]
+        now = time.monotonic()
+        due_at = self._next_call_at[can_resume]
         if can_resume and not self._has_seen_stop and self._must_leave_slot():
             self._has_seen_stop = True
         elif now < due_at:
@@ -199,7 +205,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
             # Only if Redis still has the job. Otherwise nothing could resume it.
             if must_leave and verdict is Verdict.CONTINUE:
                 verdict = Verdict.YIELD
-            self._verdict, self.waiting_queue = verdict, queue
+            self._verdict = verdict
+            self.waiting_queue = queue
         except REDIS_ERRORS as error:
             self._next_call_at = dict.fromkeys((False, True), time.monotonic() + ERROR_DELAY)
             self._delivery.context.log_redis_error(error)
@@ -208,7 +215,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
 
     def _write(self, store: Store, competition: Competition | None) -> tuple[Verdict, str | None]:
         """Run the script, with the checkpoint if that has changed."""
-        number, latest = next(self._numbers), (self._state, self.progress)
+        number = next(self._numbers)
+        latest = (self._state, self.progress)
         properties = None if latest == self._saved else self._build_properties()
         has_state = bool(self._state.data) if self._state else self._has_initial_state
         # A run from the start proves nothing: the job may crash after its loop each time.
@@ -265,7 +273,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
         if data and self._serializer != upstream.get_unsigned_serializer(self._serializer):
             content_type, encoding, signed = dumps(state.decode(), self._serializer)
             data = ensure_bytes(signed)
-        text, is_locked = b64encode(data).decode(), self._is_locked
+        text = b64encode(data).decode()
+        is_locked = self._is_locked
         return Checkpoint(text, content_type, encoding, self.progress, is_locked=is_locked)
 
     def _build_properties(self, run_time: float | None = None, **changes: object) -> str:
@@ -331,7 +340,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
         """End the run of a job that a checkpoint has stopped."""
         if not self.has_stopped(result):
             return False
-        job, name = self._delivery, f"{self._task_name}[{self._task_id}]"
+        job = self._delivery
+        name = f"{self._task_name}[{self._task_id}]"
         drop_tracebacks(unwrap_exception(result[1]))
         task_ready(job.request)
         if job.has_retried:  # On its way out, the task has published a retry, which has the state.
@@ -415,7 +425,8 @@ def read_yield(delivery: TaskDelivery) -> None:
     """Let a job that has yielded continue its earlier run."""
     saved = Checkpoint.from_envelope(delivery.envelope)
     if saved and saved.has_yielded:
-        delivery.resumes, delivery.earlier_run_time = True, saved.run_time or 0
+        delivery.resumes = True
+        delivery.earlier_run_time = saved.run_time or 0
         delivery.has_soft_timed_out = bool(saved.has_soft_timed_out)
 
 

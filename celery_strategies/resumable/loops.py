@@ -75,7 +75,9 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
         batch_size: int = 1000,
     ) -> None:
         self._items: Any = items
-        self._key, self._total, self._batch_size = key, total, batch_size
+        self._key = key
+        self._total = total
+        self._batch_size = batch_size
         self._paginator: KeysetPaginator | None = None
         #: The key or the number of the latest item that the job has begun, and the key that this run has last read.
         self._position: Any = None
@@ -112,7 +114,8 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
         if checkpointer.is_resumable and not self._key and is_queryset(items):
             self._paginator = rows = KeysetPaginator(items, self._batch_size)
             self._resume(Loop(rows.description, total))
-            rows.position, rows.last_key = self._position, self._loop.last_key
+            rows.position = self._position
+            rows.last_key = self._loop.last_key
             rows.total = self._loop.total
             rows.watch_inserts(lambda: get_checkpointer() is checkpointer)
             return rows
@@ -142,9 +145,11 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
         loop = self._loop._replace(done=self._loop.done + 1)
         position: Any = loop.done
         if rows := self._paginator:
-            position, loop = rows.position, loop._replace(total=rows.total, last_key=rows.last_key)
+            position = rows.position
+            loop = loop._replace(total=rows.total, last_key=rows.last_key)
         elif self._key and self._checkpointer.is_resumable:
-            position, previous = _to_tuples(self._key(item)), self._previous_key
+            position = _to_tuples(self._key(item))
+            previous = self._previous_key
             if previous is not None and not position > previous:
                 raise CheckpointError(
                     f"checkpointed: key {position!r} follows {previous!r}: the keys must increase"
@@ -153,10 +158,12 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
             is_late = loop.last_key is not None and position > loop.last_key
             if is_late and loop.done <= (loop.total or 0):
                 # One of the first run's items is missing. Its key may have changed, as `updated_at` does.
-                loop, is_late = loop._replace(last_key=self._last_key), False
+                loop = loop._replace(last_key=self._last_key)
+                is_late = False
             if self._position is not None and (is_late or not position > self._position):
                 return False
-        self._position, self._loop = position, loop
+        self._position = position
+        self._loop = loop
         return True
 
     def _save(self) -> Awaitable[None]:
@@ -170,7 +177,8 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
                 "checkpointed: the loop has added a row to its own queryset, and would reach it, because the keys do "
                 "not increase. Filter such rows out, for example by their time of creation"
             )
-        checkpointer, loop = self._checkpointer, self._loop
+        checkpointer = self._checkpointer
+        loop = self._loop
         checkpointer.loop = loop if checkpointer.is_resumable else None
         return checkpointer.save(
             self._position, min(1, loop.done / loop.total) if loop.total else None
@@ -201,7 +209,7 @@ def _contains(value: object, part: object) -> bool:
     if isinstance(value, dict):
         value = list(value.values())
     return value is part or (
-        isinstance(value, (list, tuple)) and any(_contains(each, part) for each in value)
+        isinstance(value, (list, tuple)) and any(_contains(item, part) for item in value)
     )
 
 

@@ -49,9 +49,9 @@ class Checkpoint(NamedTuple):
         if not isinstance(fields, dict):
             return None
         found = cls._make(map(fields.get, cls._fields))
-        numbers = [each for each in (found.progress, found.run_time) if each is not None]
-        has_texts = all(isinstance(each, str) for each in found[:3])
-        has_numbers = all(is_number(each) and 0 <= each < math.inf for each in numbers)
+        numbers = [number for number in (found.progress, found.run_time) if number is not None]
+        has_texts = all(isinstance(text, str) for text in found[:3])
+        has_numbers = all(is_number(number) and 0 <= number < math.inf for number in numbers)
         return found if has_texts and has_numbers else None
 
 

@@ -36,18 +36,26 @@ class KeysetPaginator:
             raise CheckpointError(
                 f"checkpointed: needs a batch_size of at least 1, not {batch_size}"
             )
-        meta, query = queryset.model._meta, queryset.query
+        meta = queryset.model._meta
+        query = queryset.query
         names = {"pk", meta.pk.name, meta.pk.attname}
         order = str(query.order_by[0]) if query.order_by else "pk"
         # The columns of values() or values_list(). Without any, a row has all of the model's.
         columns = queryset._fields or [field.attname for field in meta.concrete_fields]
-        self._column = next((each for each in enumerate(columns) if each[1] in names), None)
+        self._column = next(
+            (
+                numbered_column
+                for numbered_column in enumerate(columns)
+                if numbered_column[1] in names
+            ),
+            None,
+        )
         problems = {
             "must not be sliced": query.is_sliced,
             f"must not be ordered by {order}": order.removeprefix("-") not in names,
             "must not be reversed": not query.standard_ordering,
             "must have no window function, which would see only a part of the rows": any(
-                each.contains_over_clause for each in query.annotations.values()
+                annotation.contains_over_clause for annotation in query.annotations.values()
             ),
             "must select it in values()": queryset._fields is not None and self._column is None,
         }
@@ -59,7 +67,8 @@ class KeysetPaginator:
         order, self._after, self._up_to = (
             ("-pk", "pk__lt", "pk__gte") if order[0] == "-" else ("pk", "pk__gt", "pk__lte")
         )
-        self._queryset, self._batch_size = queryset.order_by(order), batch_size
+        self._queryset = queryset.order_by(order)
+        self._batch_size = batch_size
         self.description = f"{meta.label} by {order}"
 
     def __iter__(self) -> Iterator[Any]:
@@ -80,7 +89,8 @@ class KeysetPaginator:
         Args:
             is_own: Returns whether the caller is the loop's job.
         """
-        models, self._is_own = import_module("django.db.models"), is_own
+        models = import_module("django.db.models")
+        self._is_own = is_own
         if not isinstance(self._queryset.model._meta.pk, models.AutoField):
             models.signals.post_save.connect(self._on_save, self._queryset.model)
 

@@ -43,7 +43,8 @@ def open_health_socket(path: str) -> int:
 
 def describe_health(state: SharedState) -> str:
     """Return a worker's state, and the reason unless it is ready. A restart helps only if it is dead or frozen."""
-    worker, info = state.table.worker, state.info
+    worker = state.table.worker
+    info = state.info
     if os.getppid() != info.pid:
         return "dead: the main process has exited"
     if get_process_state(info.pid) == "T":

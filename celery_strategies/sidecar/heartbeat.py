@@ -40,7 +40,8 @@ def send_heartbeat(
         is_candidate=table.worker.is_candidate,
     )
     # Read first, because the heartbeat lets the slots fetch new jobs.
-    previous_lease, jobs = table.worker.lease_id, table.get_unsettled_labels()
+    previous_lease = table.worker.lease_id
+    jobs = table.get_unsettled_labels()
     previous_epoch = table.worker.epoch
     reply = store.heartbeat(
         config.worker_id,
@@ -50,7 +51,8 @@ def send_heartbeat(
         renew_locks=renew_locks,
         wants_dormancy=wants_dormancy,
     )
-    table.worker.lease_id, table.worker.epoch = reply.lease_id, reply.epoch
+    table.worker.lease_id = reply.lease_id
+    table.worker.epoch = reply.epoch
     has_lost_lease = previous_lease not in (0, reply.lease_id)
     if has_lost_lease and previous_epoch not in (0, reply.epoch):
         logger.error(
@@ -88,14 +90,16 @@ class Heartbeat:
 
         Shortens the interval when a dormancy has ended, so that a new job has a whole lease.
         """
-        worker, interval = self._context.table.worker, self._context.info.heartbeat_interval
+        worker = self._context.table.worker
+        interval = self._context.info.heartbeat_interval
         if not worker.is_dormant:
             self.next_run = min(self.next_run, self._sent_at + interval)
         return now >= self.next_run or worker.stopping != self._reported_stopping
 
     def on_connect(self) -> None:
         """Make a heartbeat due at once."""
-        self.next_run, self._is_first = 0.0, True
+        self.next_run = 0.0
+        self._is_first = True
 
     def on_notification(self) -> None:
         """Shorten a long interval after a slot's failed call. Redis may have forgotten the worker."""
@@ -108,8 +112,10 @@ class Heartbeat:
         Plans the next heartbeat in either case. Renews the locks only if a slot can fetch. On the reply, begins
         or ends the dormancy, reports a changed lock state, and logs problems.
         """
-        context, table = self._context, self._context.table
-        self._sent_at, self.next_run = now, now + MIN_HEARTBEAT_INTERVAL
+        context = self._context
+        table = self._context.table
+        self._sent_at = now
+        self.next_run = now + MIN_HEARTBEAT_INTERVAL
         table.worker.has_failed_call = False
         self._reported_stopping = table.worker.stopping
         if get_process_state(context.info.pid) == "T":

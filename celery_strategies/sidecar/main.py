@@ -36,9 +36,12 @@ from celery_strategies.system import open_exit_notifier, wait_readable
 logger = logging.getLogger(__name__)
 
 #: In seconds.
-RECONNECT_DELAY, MAINTENANCE_INTERVAL, STARVATION_LOG_INTERVAL = 0.2, 10, 600
+RECONNECT_DELAY = 0.2
+MAINTENANCE_INTERVAL = 10
+STARVATION_LOG_INTERVAL = 600
 #: A worker with many queues maintains them less often, but each within 30 s.
-SECONDS_PER_QUEUE, MAX_INTERVAL_FOR_QUEUES = 0.1, 28
+SECONDS_PER_QUEUE = 0.1
+MAX_INTERVAL_FOR_QUEUES = 28
 #: Seconds between two maintenances of a worker that has been dormant since the last one.
 DORMANT_MAINTENANCE_INTERVAL = 300
 #: The longest time between two promotions while a job is scheduled, in seconds. The machine's clock may be set forward.
@@ -164,7 +167,8 @@ class Sidecar:
     def _promote(self, now: float) -> None:
         """Promote the scheduled and throttled jobs that are due, and plan the next run."""
         # In this order: a slot that sets a timer during the call must ask for another one.
-        self._worker.promote_at, self._worker.needs_promotion = math.inf, False
+        self._worker.promote_at = math.inf
+        self._worker.needs_promotion = False
         context = self.context
         delay_ms = context.store.promote_scheduled(context.queue_names, context.worker_id)
         if delay_ms is not None:
@@ -172,10 +176,11 @@ class Sidecar:
 
     def _classify(self) -> None:
         """Sort one batch of each backlog by tenant. A fetch classifies only a few messages, and busy slots none."""
-        store, worker_id = self.context.store, self.context.worker_id
+        store = self.context.store
+        worker_id = self.context.worker_id
         # A stopping worker leaves new jobs in Kombu's lists, for stock workers.
         queues = () if self._worker.stopping else self._unclassified
-        self._unclassified = [each for each in queues if store.classify(worker_id, each)]
+        self._unclassified = [queue for queue in queues if store.classify(worker_id, queue)]
 
     def _maintain(self) -> Iterator[None]:
         """Call ``maintain_queues`` once for each of the worker's queues, yielding between the batches."""
@@ -196,7 +201,9 @@ class Sidecar:
 
     def _warn_if_starving(self, queue: str, seconds: float) -> None:
         """Log a stalled queue if all of this worker's slots are busy, and some with queues of a better rank."""
-        context, names, now = self.context, self.context.queue_names, time.monotonic()
+        context = self.context
+        names = self.context.queue_names
+        now = time.monotonic()
         if queue not in names or now < self._next_starvation_log.get(queue, 0):
             return
         busy = {job.queue for job in context.store.get_reservations(context.worker_id)}

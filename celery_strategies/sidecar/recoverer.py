@@ -90,7 +90,8 @@ class Recoverer:
 
     def recover_stale_worker(self, worker_id: str, name: str) -> Iterator[None]:
         """Unregister a worker, unless it has sent another heartbeat, and log the result. Yields between batches."""
-        context, batches = self._context, []
+        context = self._context
+        batches = []
         for batch in context.store.unregister_in_batches(
             worker_id, only_if_stale=True, max_deliveries=context.max_deliveries
         ):

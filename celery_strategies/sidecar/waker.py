@@ -31,7 +31,8 @@ class Waker:
     """Turn markers into wakeups. The sidecar calls :meth:`run` before and after each of its sleeps."""
 
     def __init__(self, context: SidecarContext) -> None:
-        self._context, self._worker = context, context.table.worker
+        self._context = context
+        self._worker = context.table.worker
         self.connection: MarkerConnection | None = None
         #: The queues whose markers the worker waits for.
         self._queues: list[QueueSpec] = []
@@ -72,7 +73,9 @@ class Waker:
         """Leave the line. The next :meth:`run` joins it again, and replaces the markers that this has lost."""
         if self.connection:
             self.connection.close()
-        self.connection, self._held, self._woken_for = None, {}, None
+        self.connection = None
+        self._held = {}
+        self._woken_for = None
         self._worker.waits_for_marker = False
 
     def _connect(self, now: float) -> None:
@@ -94,14 +97,16 @@ class Waker:
 
     def _take_turn(self, connection: MarkerConnection, now: float) -> None:
         """Act on the markers that have arrived."""
-        worker, held = self._worker, self._held
+        worker = self._worker
+        held = self._held
         for queue, marker in connection.receive():
             if marker is Marker.TIMER:
                 worker.needs_promotion = True
             if held.get(queue) is not Marker.JOB:
                 held[queue] = Marker.JOB if marker is Marker.JOB else Marker.WATCH
         if worker.answered_wakeup == worker.wakeup_number:
-            self._woken_for, self._fetch_deadline = None, math.inf
+            self._woken_for = None
+            self._fetch_deadline = math.inf
         # Before the look at the slots, so that one which becomes idle afterwards notifies the sidecar.
         worker.waits_for_marker = connection.is_waiting
         if self._can_fetch(now) and self._fetch_deadline == math.inf:
@@ -125,7 +130,8 @@ class Waker:
         queue = next((queue for queue in self._held if self._held[queue] is Marker.JOB), None)
         if queue:
             del self._held[queue]
-            self._woken_for, self._fetch_deadline = queue, now + FETCH_TIMEOUT
+            self._woken_for = queue
+            self._fetch_deadline = now + FETCH_TIMEOUT
             self._worker.wakeup_queue = self._context.control_log.queues.index(queue)
             self._worker.wakeup_number += 1
             self._context.slot_wakeup.notify()
@@ -136,7 +142,8 @@ class Waker:
             self._held[self._woken_for] = Marker.JOB
         if self._held:
             self._context.store.set_markers(self._held)
-        self._held, self._woken_for = {}, None
+        self._held = {}
+        self._woken_for = None
 
     def _poll(self, now: float) -> None:
         """Look for messages that no marker announces: on a standby, or while Kombu's lists cannot be watched."""

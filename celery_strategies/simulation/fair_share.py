@@ -53,8 +53,8 @@ AnyContender = TypeVar("AnyContender", bound=Contender)
 
 def select_first(tenants: Sequence[AnyContender]) -> AnyContender:
     """Return the first of some tenants, in the order of their turns, that no other passes over."""
-    neediest = min(tenants, key=lambda each: (each.running + 1) / each.weight)
-    return next(each for each in tenants if not is_passed_over(each, neediest))
+    neediest = min(tenants, key=lambda tenant: (tenant.running + 1) / tenant.weight)
+    return next(tenant for tenant in tenants if not is_passed_over(tenant, neediest))
 
 
 @dataclass
@@ -69,7 +69,7 @@ class _TenantState(Generic[Job]):
 
 def _select_among(candidates: list[_TenantState[Job]]) -> _TenantState[Job]:
     """Return the first candidate with the lowest finish time among those that no other passes over."""
-    return select_first(sorted(candidates, key=lambda each: each.finish_time))
+    return select_first(sorted(candidates, key=lambda tenant: tenant.finish_time))
 
 
 def _smooth(mean: float | None, value: float) -> float:
@@ -118,10 +118,13 @@ class FairQueue(Generic[Job]):
     def add(self, job: Job, name: str, weight: float = 1) -> None:
         """Add a job to the back of a tenant's jobs. The weight of the newest job applies to all of them."""
         tenant = self._tenants.setdefault(name, _TenantState(name))
-        previous_stride, tenant.weight = self._get_stride(tenant), weight
+        previous_stride = self._get_stride(tenant)
+        tenant.weight = weight
         if tenant.jobs and (delta := self._get_stride(tenant) - previous_stride):
             tenant.finish_time += delta
-            self._idle = sorted((self._tenants[each].finish_time, each) for _, each in self._idle)
+            self._idle = sorted(
+                (self._tenants[idle_name].finish_time, idle_name) for _, idle_name in self._idle
+            )
         tenant.jobs.append(job)
         if len(tenant.jobs) == 1:
             tie_breaker = min(len(self._idle) + len(self._busy), TIE_RANGE - 1)
@@ -154,14 +157,16 @@ class FairQueue(Generic[Job]):
             self._has_exempt_job = tenant is not usual
         if not self._busy.pop(tenant.name, None):
             self._idle.remove((tenant.finish_time, tenant.name))
-        stride, remainder = self._get_stride(tenant), tenant.finish_time % TIE_RANGE
+        stride = self._get_stride(tenant)
+        remainder = tenant.finish_time % TIE_RANGE
         self._virtual_time = max(self._virtual_time, tenant.finish_time - remainder)
         earliest = self._virtual_time - CATCH_UP_TURNS * self.running * stride + remainder
         tenant.finish_time = (
             max(tenant.finish_time, earliest - self._get_span(CREDIT_JOBS)) + stride
         )
         tenant.last_turn = tenant.finish_time - stride - remainder
-        tenant.running, self.running = tenant.running + 1, self.running + 1
+        tenant.running = tenant.running + 1
+        self.running = self.running + 1
         job = tenant.jobs.popleft()
         if not tenant.jobs:
             self._virtual_time += self._get_span(1 / VISITS_PER_TURN)
@@ -170,8 +175,10 @@ class FairQueue(Generic[Job]):
 
     def finish(self, start: Start, run_time: float) -> None:
         """End a job that has run for *run_time* seconds."""
-        tenant, run_time = self._tenants[start.tenant], max(0.001, run_time)
-        tenant.running, self.running = tenant.running - 1, self.running - 1
+        tenant = self._tenants[start.tenant]
+        run_time = max(0.001, run_time)
+        tenant.running = tenant.running - 1
+        self.running = self.running - 1
         if start.is_exempt:
             self._has_exempt_job = False
         if self._by_time:

@@ -128,10 +128,13 @@ def replay_log(
     queues = settings.sort_by_rank(job.queue for job in jobs)
     worker = SimulatedWorker[int](queues, strategy, by_time=discipline == "time")
     running: list[tuple[float, int, Fetched]] = []
-    waits, submitted = [0.0] * len(jobs), 0
-    held, capacity = deque[tuple[int, Fetched]](), slots * (1 + prefetch * (discipline == "fifo"))
+    waits = [0.0] * len(jobs)
+    submitted = 0
+    held = deque[tuple[int, Fetched]]()
+    capacity = slots * (1 + prefetch * (discipline == "fifo"))
     while submitted < len(jobs) or running:
-        now, ended = jobs[submitted].submitted_at if submitted < len(jobs) else math.inf, None
+        now = jobs[submitted].submitted_at if submitted < len(jobs) else math.inf
+        ended = None
         if running and running[0][0] < now:
             now, number, ended = heapq.heappop(running)
             worker.finish(ended, jobs[number].run_time)
@@ -213,7 +216,8 @@ def compare_disciplines(
     waits: dict[str, list[float]] = {
         kind: replay_log(jobs, slots, kind, settings, prefetch) for kind in kinds
     }
-    totals, light = sum_run_times(jobs), find_light_tenants(jobs)
+    totals = sum_run_times(jobs)
+    light = find_light_tenants(jobs)
     numbers: dict[str, list[int]] = {tenant: [] for tenant in totals}
     for number, job in enumerate(jobs):
         numbers[job.tenant].append(number)
@@ -222,7 +226,7 @@ def compare_disciplines(
     def build_row(name: str, tenants: Iterable[str]) -> ReplayRow:
         own = [number for tenant in tenants for number in numbers[tenant]]
         share = sum(jobs[number].run_time for number in own) / all_run_time
-        summaries = {kind: Waits.summarize(waits[kind][each] for each in own) for kind in waits}
+        summaries = {kind: Waits.summarize(waits[kind][index] for index in own) for kind in waits}
         recorded = {number: wait for number in own if (wait := jobs[number].wait) is not None}
         comparable = {}
         if recorded:

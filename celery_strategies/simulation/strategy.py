@@ -33,7 +33,8 @@ def simulate_strategy(
     Raises:
         ImproperlyConfigured: The name is unknown, or the callable fails.
     """
-    lengths, queue = dict(backlog), None
+    lengths = dict(backlog)
+    queue = None
     for number in range(1, sum(lengths.values()) + 1):
         turns = rotate(list(lengths), queue)
         order = order_queues(strategy, Facts(list(lengths), turns, turns, lengths.__getitem__))

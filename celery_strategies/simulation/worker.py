@@ -43,21 +43,24 @@ class SimulatedWorker(Generic[Job]):
 
     def fetch(self, now: float, ended: Fetched | None = None) -> tuple[Job, Fetched]:
         """Start the next job, in a slot whose last job has just *ended*, or else in an idle one. One must wait."""
-        queues, counts = list(self._queues), dict[str, int]()
+        queues = list(self._queues)
+        counts = dict[str, int]()
 
         def busy(name: str) -> int:
             if not counts:
                 counts.update(self._count_busy(now, ended))
             return counts[name]
 
-        rotation, turns = rotate(queues, self._previous), list(self._lengths)
+        rotation = rotate(queues, self._previous)
+        turns = list(self._lengths)
         order = order_queues(
             self._strategy, Facts(queues, rotation, turns, self._lengths.__getitem__, busy)
         )
         name = self._previous = next(filter(self._lengths.get, order))
         is_borrowed = counts.get(name, math.inf) < self._queues[name].running
         job, start = self._queues[name].start()
-        self._lengths[name], self._started_at[name] = self._lengths.pop(name) - 1, now
+        self._lengths[name] = self._lengths.pop(name) - 1
+        self._started_at[name] = now
         self._borrowed[name] += is_borrowed and not start.tenant
         return job, Fetched(name, start, is_borrowed)
 
@@ -70,7 +73,8 @@ class SimulatedWorker(Generic[Job]):
         """Return the running jobs of each queue, or its demand where that applies and is lower."""
         counts: dict[str, int] = {}
         for name in reversed(self._lengths):
-            queue, count = self._queues[name], self._queues[name].running
+            queue = self._queues[name]
+            count = self._queues[name].running
             had_slot = ended and ended.is_borrowed and ended.queue == name
             gap = now - self._started_at[name]
             is_passed_over = count > min(counts.values(), default=count)

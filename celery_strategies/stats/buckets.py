@@ -33,7 +33,9 @@ MAX_COUNTED_TENANTS = 20
 HALF_LIFE = 300
 #: A tenant takes the place of another only with a multiple of its score, a share of the queue's recent slot-seconds,
 #: and some slot-seconds. Otherwise 100,000 similar tenants would each get a short-lived time series.
-MIN_LEAD, MIN_SHARE, MIN_SLOT_SECONDS = 2, 0.02, 1
+MIN_LEAD = 2
+MIN_SHARE = 0.02
+MIN_SLOT_SECONDS = 1
 
 
 class Resolution(NamedTuple):
@@ -50,7 +52,7 @@ class Resolution(NamedTuple):
         """Return the finest resolution that covers the last *period* seconds. Raise ValueError if there is none."""
         if not 0 < period <= MAX_PERIOD:
             raise ValueError(f"the period must be more than 0 s and at most 24 h, not {period:g} s")
-        return next(each for each in RESOLUTIONS if period <= each.retention)
+        return next(resolution for resolution in RESOLUTIONS if period <= resolution.retention)
 
     def list_starts(self, start: float, end: float) -> range:
         """Return the starts of the buckets that overlap a period, as far as they are kept at its end."""
@@ -114,7 +116,7 @@ class Bucket:
     def _add_scores(self, report: UsageByTenant) -> None:
         """Add a report to the scores. If too many result, all are reduced by the highest that is dropped."""
         # A bucket that has ended has no scores, but may still get a late report.
-        scores = self.scores or {name: each.slot_seconds for name, each in self.tenants.items()}
+        scores = self.scores or {name: usage.slot_seconds for name, usage in self.tenants.items()}
         for name, usage in report.tenants.items():
             scores[name or ""] = scores.get(name or "", 0) + usage.slot_seconds
         ranked = sorted(scores.items(), key=lambda item: -item[1])
@@ -138,14 +140,14 @@ class Bucket:
 
     def get_usage(self, start: float, end: float) -> UsageByTenant:
         """Return the figures for a reader."""
-        tenants = sort_by_weight({name or None: each for name, each in self.tenants.items()})
+        tenants = sort_by_weight({name or None: usage for name, usage in self.tenants.items()})
         return UsageByTenant(
             start, end, tenants, self.others, self.tasks, self.backlog, self.peak_backlog
         )
 
     def encode(self) -> bytes:
         """Return the stored form."""
-        text = json.dumps(vars(self), separators=(",", ":"), default=lambda each: each.dump())
+        text = json.dumps(vars(self), separators=(",", ":"), default=lambda figures: figures.dump())
         return zlib.compress(text.encode(), level=3)
 
     @classmethod
@@ -155,8 +157,8 @@ class Bucket:
         for name, value in json.loads(zlib.decompress(encoded) if encoded else "{}").items():
             is_usage = isinstance(getattr(bucket, name, None), Usage)
             setattr(bucket, name, Usage.load(value) if is_usage else value)
-        bucket.tenants = {name: Usage.load(each) for name, each in bucket.tenants.items()}
-        bucket.tasks = {name: Stats.load(each) for name, each in bucket.tasks.items()}
+        bucket.tenants = {name: Usage.load(usage) for name, usage in bucket.tenants.items()}
+        bucket.tasks = {name: Stats.load(stats) for name, stats in bucket.tasks.items()}
         return bucket
 
 
@@ -185,9 +187,9 @@ class Totals(Bucket):
     def _choose_tenants(self, report: UsageByTenant) -> None:
         """Name each tenant of a report if there is room, or if it is much heavier than the lightest named one."""
         threshold = max(MIN_SHARE * self.recent_total, MIN_SLOT_SECONDS)
-        for name in (each or "" for each in report.tenants):
+        for name in (tenant or "" for tenant in report.tenants):
             if name not in self.tenants and len(self.tenants) >= MAX_COUNTED_TENANTS:
-                lightest = min(self.tenants, key=lambda each: self.scores.get(each, 0))
+                lightest = min(self.tenants, key=lambda tenant: self.scores.get(tenant, 0))
                 if self.scores.get(name, 0) < max(
                     threshold, MIN_LEAD * self.scores.get(lightest, 0)
                 ):

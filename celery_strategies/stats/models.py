@@ -20,7 +20,8 @@ F = TypeVar("F", bound="Figures")
 K = TypeVar("K")
 
 #: The period of a snapshot's usage unless the caller chooses another, and the longest period, in seconds.
-DEFAULT_PERIOD, MAX_PERIOD = 300, 86_400
+DEFAULT_PERIOD = 300
+MAX_PERIOD = 86_400
 #: The name under which past intervals sum the tasks that they do not keep.
 OTHER_TASKS = "(others)"
 
@@ -51,7 +52,8 @@ class Histogram:
 
     def dump(self) -> list[float]:
         """Return the stored form: the sum, the first index, and the counts from there on."""
-        first, last = min(self.buckets, default=0), max(self.buckets, default=-1)
+        first = min(self.buckets, default=0)
+        last = max(self.buckets, default=-1)
         return [self.total, first, *(self.buckets.get(i, 0) for i in range(first, last + 1))]
 
     @classmethod
@@ -75,7 +77,8 @@ class Histogram:
         remaining = fraction * self.buckets.total()
         for bucket, count in sorted(self.buckets.items()):
             if remaining <= count:
-                lower, upper = BOUNDS[bucket - 1] if bucket else 0, BOUNDS[bucket]
+                lower = BOUNDS[bucket - 1] if bucket else 0
+                upper = BOUNDS[bucket]
                 return lower if upper == math.inf else lower + (upper - lower) * remaining / count
             remaining -= count
         return None
@@ -171,7 +174,7 @@ class Stats(Figures):
 
 
 #: The attributes of ``Stats`` that count something.
-COUNTERS = tuple(each.name for each in fields(Stats) if each.type == "int")
+COUNTERS = tuple(counter.name for counter in fields(Stats) if counter.type == "int")
 
 
 @dataclass

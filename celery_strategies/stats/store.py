@@ -33,7 +33,8 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 #: The buckets of all queues together may take this share of ``maxmemory``, or else this many bytes.
-MEMORY_SHARE, MIN_MEMORY = 0.04, 1_000_000
+MEMORY_SHARE = 0.04
+MIN_MEMORY = 1_000_000
 #: About how many bytes a tenant takes in a bucket.
 TENANT_BYTES = 80
 
@@ -45,7 +46,8 @@ def get_usage(
 
     No interval begins before the queue's first report, or ends after *now*.
     """
-    resolution, key = Resolution.select(period), _get_key(store, "usage", queue)
+    resolution = Resolution.select(period)
+    key = _get_key(store, "usage", queue)
     log_key = _get_key(store, "usage_log", queue)
     starts = resolution.list_starts(now - period, now)
     # A report between these reads would make a counter jump and go back. The last reads detect that. A transaction or
@@ -54,7 +56,7 @@ def get_usage(
         ("HMGET", key, "version", "totals"),
         ("MGET", *(_get_bucket_key(store, queue, resolution, start) for start in starts)),
         ("GET", log_key),
-        *(("HGETALL", each) for each in store.keys.stats(queue)),
+        *(("HGETALL", key) for key in store.keys.stats(queue)),
         ("STRLEN", log_key),
         ("HGET", key, "version"),
     ]
@@ -65,7 +67,8 @@ def get_usage(
         if version == latest_version and log_length == len(log or b""):
             break
 
-    totals, counted = _decode(queue, Totals.decode, encoded), _decode(queue, _parse_counts, counts)
+    totals = _decode(queue, Totals.decode, encoded)
+    counted = _decode(queue, _parse_counts, counts)
     reports = _parse_log(queue, log)
     for report in reports:
         totals.add(report)
@@ -143,10 +146,12 @@ def compact_log(store: Store, queue: str) -> Iterator[None]:
         for start in resolution.list_starts(0, now)
         if any(start <= last and first < start + resolution.interval for first, last in periods)
     ]
-    keys = [_get_bucket_key(store, queue, *each) for each in changed]
-    values, buckets = store.connection.execute("MGET", *keys), list[Argument]()
+    keys = [_get_bucket_key(store, queue, *bucket_id) for bucket_id in changed]
+    values = store.connection.execute("MGET", *keys)
+    buckets = list[Argument]()
     for (resolution, start), value in zip(changed, values, strict=True):
-        bucket, end = _decode(queue, Bucket.decode, value), start + resolution.interval
+        bucket = _decode(queue, Bucket.decode, value)
+        end = start + resolution.interval
         for report in reports:
             bucket.add_part(report, start, end)
         if end <= now:
@@ -165,7 +170,9 @@ def _count_fitting_tenants(store: Store) -> int:
     if (maxmemory := store.get_maxmemory()) == 0:
         return MAX_USAGE_NAMES
     queues = store.connection.execute("ZCARD", _get_key(store, "usage_queues")) or 1
-    buckets = queues * sum(each.retention // each.interval for each in RESOLUTIONS)
+    buckets = queues * sum(
+        resolution.retention // resolution.interval for resolution in RESOLUTIONS
+    )
     return max(1, int(max(MIN_MEMORY, MEMORY_SHARE * (maxmemory or 0)) / buckets / TENANT_BYTES))
 
 
@@ -202,7 +209,8 @@ def _parse_counts(hashes: list[list[bytes]] | None) -> UsageByTenant:
         {key.decode(errors="replace"): int(n) for key, n in zip(flat[::2], flat[1::2], strict=True)}
         for flat in hashes or ([], [])
     )
-    time, others = outcomes.pop(COUNTED_AT_FIELD, 0) / 1000, failures.pop(OTHER_TENANTS_FIELD, 0)
+    time = outcomes.pop(COUNTED_AT_FIELD, 0) / 1000
+    others = failures.pop(OTHER_TENANTS_FIELD, 0)
     tasks = defaultdict[str, Stats](Stats)
     for name, count in outcomes.items():
         counter, index, task = name.split(":", 2)

@@ -52,7 +52,9 @@ class MainConsumer(Consumer):
     """What remote control commands use of the consumer in a worker's main process."""
 
     def __init__(self, app: Celery, context: WorkerContext, declarer: QueueDeclarer) -> None:
-        self.app, self.hostname, self.task_consumer = app, context.info.name, declarer
+        self.app = app
+        self.hostname = context.info.name
+        self.task_consumer = declarer
         self.pool = Mock(app=app, context=context)
         self.controller = Mock(state=state)
         self.hub = None

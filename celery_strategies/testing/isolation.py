@@ -58,7 +58,8 @@ def run_coroutine(job: CoroutineJob) -> object:
     """Run a job's coroutine. Its queries through Django's ORM use the caller's connections, and so its transaction."""
     if not django.is_active():
         return run_blocking(job)
-    connections, sync = import_module("django.db").connections, import_module("asgiref.sync")
+    connections = import_module("django.db").connections
+    sync = import_module("asgiref.sync")
     own = connections.all()
 
     def adopt_connections() -> None:

@@ -121,7 +121,8 @@ class HeldDelivery(TaskDelivery):
         if self.is_held:
             return
         if isinstance(outcome, Aborted) and self.outcome is None and not self.has_failed:
-            self.error, self.has_failed = StrategiesError(outcome.reason), True
+            self.error = StrategiesError(outcome.reason)
+            self.has_failed = True
         super().settle(outcome)
 
     def close(self) -> None:
@@ -149,7 +150,8 @@ class HeldDelivery(TaskDelivery):
         try:
             result = trace()
         except BaseException as escaped:
-            self.error, self.has_failed = escaped, True
+            self.error = escaped
+            self.has_failed = True
             raise
         has_stopped = isinstance(self.hooks, JobCheckpointer) and self.hooks.has_stopped(result)
         if result[0] and not has_stopped:

@@ -39,7 +39,10 @@ class ServerProcess:
         address: str | tuple[str, int],
         client: redis.Redis,
     ) -> None:
-        self.folder, self.command, self.address, self.client = folder, [*command], address, client
+        self.folder = folder
+        self.command = [*command]
+        self.address = address
+        self.client = client
         self.start()
 
     def start(self) -> None:

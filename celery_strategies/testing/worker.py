@@ -77,7 +77,9 @@ class Worker:
 
     def __init__(self, app: Celery, clock: Clock, cleanup: ExitStack) -> None:
         self.queues: Sequence[str] | None = None
-        self._app, self._clock, self._cleanup = app, clock, cleanup
+        self._app = app
+        self._clock = clock
+        self._cleanup = cleanup
         self._created_at = clock.time()
         self._channel = cleanup.enter_context(app.connection_for_read()).default_channel
         #: The jobs that have started but not run, oldest first, by slot.
@@ -145,7 +147,8 @@ class Worker:
         seconds = to_seconds(seconds)
         if not 0 <= seconds < math.inf:
             raise ValueError(f"seconds = {seconds!r}: must be a finite number, and not negative")
-        end, jobs = round(self._clock.time() + seconds, 3), list[Attempt]()
+        end = round(self._clock.time() + seconds, 3)
+        jobs = list[Attempt]()
         with self._working(), patch.object(self, "_interrupts", interrupt):
             while True:
                 while self._held or self._start_next(0, propagate, jobs):
@@ -218,7 +221,7 @@ class Worker:
         if self.queues is not None:
             return list(self.queues)
         known = self._app.amqp.queues
-        configured = [getattr(each, "name", each) for each in self._app.conf.task_queues or ()]
+        configured = [getattr(queue, "name", queue) for queue in self._app.conf.task_queues or ()]
         names = dict.fromkeys([*configured, *sorted(known)])
         return [name for name in names if not is_broadcast(known[name])]
 
@@ -279,9 +282,11 @@ class Worker:
 
     def _describe(self, delivery: HeldDelivery) -> Attempt:
         """Return the attempt that has just been fetched."""
-        reservation, settings = delivery.reservation, delivery.context.settings
+        reservation = delivery.reservation
+        settings = delivery.context.settings
         job = read_job(reservation.message or b"", reservation.queue, self._channel, settings)
-        job.started_at, job.error = round(self._clock.time() - self._created_at, 3), delivery.error
+        job.started_at = round(self._clock.time() - self._created_at, 3)
+        job.error = delivery.error
         return job
 
     def _forget_held_jobs(self) -> None:

@@ -39,7 +39,8 @@ class EventHandler(Task):
         """Add the handler's queue to the queues that a worker without ``-Q`` consumes."""
         super().on_bound(app)
         if not has_queue_selection(app):
-            queues, name = app.amqp.queues, cls.subscription.queue
+            queues = app.amqp.queues
+            name = cls.subscription.queue
             queues.select_add(queues.get(name) or queues.new_missing(name))
 
 
@@ -182,7 +183,8 @@ class EventBus:
 
     def _build_tenant_header(self, topic: str, payload: object) -> dict[str, Any]:
         """Return the result of ``strategies_event_fair_share`` as a header, not yet validated."""
-        settings, setting = self._settings, "strategies_event_fair_share"
+        settings = self._settings
+        setting = "strategies_event_fair_share"
         if not (resolver := settings.event_fair_share):
             return {}
         try:

@@ -104,7 +104,8 @@ def consume_priorities(channel: Any, priorities: Iterable[int]) -> None:
     """
     if not hasattr(channel, "_brpop_start"):
         return
-    start, steps = channel._brpop_start, sorted({*channel.priority_steps, *priorities})
+    start = channel._brpop_start
+    steps = sorted({*channel.priority_steps, *priorities})
 
     def start_with_steps(*args: object, **kwargs: object) -> object:
         with override_item(vars(channel), "priority_steps", steps):

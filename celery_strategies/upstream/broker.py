@@ -12,7 +12,9 @@ from redis.connection import AbstractConnection
 #: The options of a connection that speaks RESP2. redis-py 4 knows nothing else.
 RESP2_OPTIONS: dict[str, Any] = {"protocol": 2} if redis.VERSION >= (5,) else {}
 #: The methods of Kombu's channel that count a queue's messages, store its binding, and delete it.
-COUNT_METHOD, BIND_METHOD, DELETE_METHOD = "_size", "_queue_bind", "_delete"
+COUNT_METHOD = "_size"
+BIND_METHOD = "_queue_bind"
+DELETE_METHOD = "_delete"
 
 
 def get_socket(connection: AbstractConnection) -> socket:
@@ -50,7 +52,7 @@ def open_offline_channel(connection: Connection, client: object) -> Any:
 def get_lists(channel: Any, queue: str) -> list[str]:
     """Return the keys of a queue's lists."""
     prefix = channel.global_keyprefix
-    return [prefix + channel._q_for_pri(queue, each) for each in channel.priority_steps]
+    return [prefix + channel._q_for_pri(queue, priority) for priority in channel.priority_steps]
 
 
 def has_expiry(channel: Any, queue: str) -> bool:

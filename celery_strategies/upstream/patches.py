@@ -221,8 +221,8 @@ def add_worker_options() -> None:
     from celery.bin.worker import worker
 
     params = worker.params
-    params[:] = [each for each in params if getattr(each, "help_group", None) != OPTION_GROUP]
-    taken = {flag for each in params for flag in (*each.opts, *each.secondary_opts)}
+    params[:] = [param for param in params if getattr(param, "help_group", None) != OPTION_GROUP]
+    taken = {flag for param in params for flag in (*param.opts, *param.secondary_opts)}
     for name, attributes in WORKER_OPTIONS.items():
         flag = f"--strategies-{name}" if f"--{name}" in taken else f"--{name}"
         # The app's bootsteps receive all options as keywords.
@@ -237,8 +237,8 @@ def reset_after_fork() -> None:
     # All instances of a class share the lock of a cached property, and a thread may have held it during the fork.
     for name, module in list(sys.modules.items()):
         if name.startswith(("kombu.", "celery_strategies.")):
-            classes = [each for each in vars(module).values() if issubclass(type(each), type)]
-            for attribute in chain.from_iterable(vars(each).values() for each in classes):
+            classes = [value for value in vars(module).values() if issubclass(type(value), type)]
+            for attribute in chain.from_iterable(vars(cls).values() for cls in classes):
                 if issubclass(type(attribute), cached_property) and hasattr(attribute, "lock"):
                     attribute.lock = threading.RLock()
 
@@ -376,7 +376,8 @@ def _wrap_revoke(revoke: Callable[..., object]) -> Callable[..., object]:
         control: Any, task_id: Any, destination: Any = None, *args: Any, **options: Any
     ) -> object:
         # First, so that running workers hear of it although a partition is down.
-        replies, app = revoke(control, task_id, destination, *args, **options), control.app
+        replies = revoke(control, task_id, destination, *args, **options)
+        app = control.app
         if app.conf.get(DEFAULTS_KEY) and not destination and not options.get("pattern"):
             with app.connection_or_acquire(options.get("connection")) as connection:
                 if connection.transport.driver_type == "redis":

@@ -28,7 +28,8 @@ REPORTS_REJECT = HANDLES_EXIT = VERSION >= (5, 7)
 #: For how many seconds a worker remembers a revoked id.
 REVOKE_EXPIRES: float = state.REVOKE_EXPIRES
 #: The attributes of a task with its function before ``autoretry_for`` has wrapped it, and with its tracer.
-ORIGINAL_RUN, TRACER = "_orig_run", "__trace__"
+ORIGINAL_RUN = "_orig_run"
+TRACER = "__trace__"
 #: Kombu's registry, which the stubs lack.
 _serializers: Any = vars(serialization)["registry"]
 

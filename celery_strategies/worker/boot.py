@@ -84,7 +84,8 @@ def _extend_banner(worker: WorkController, settings: Settings) -> None:
         f".> strategy:   {get_strategy_name(settings.strategy)}",
         f".> fair share: {'ON' if settings.fair_share else 'OFF'}",
     )
-    section, startup_info = "".join(f"{'':16}{line}\n" for line in lines), worker.startup_info
+    section = "".join(f"{'':16}{line}\n" for line in lines)
+    startup_info = worker.startup_info
     worker.startup_info = lambda *args, **kwargs: startup_info(*args, **kwargs) + section
 
 

@@ -64,7 +64,9 @@ class ChecksStep(bootsteps.StartStopStep):
 
 def _log(findings: list[checks.Finding], settings: Settings) -> None:
     shown = checks.remove_silenced(findings, settings)
-    for each in shown:
-        logger.warning("System check (%s): %s. Hint: %s", each.check, each.message, each.hint)
+    for finding in shown:
+        logger.warning(
+            "System check (%s): %s. Hint: %s", finding.check, finding.message, finding.hint
+        )
     if count := len(findings) - len(shown):
         logger.info("System checks: %d silenced by strategies_silenced_checks", count)

@@ -50,7 +50,8 @@ logger = get_logger(__name__)
 ETA_TIMER_PRIORITY = 6
 #: How many jobs ``inspect scheduled`` lists, and about how many bytes of messages it reads for that. A worker's queues
 #: may have millions, and the main process answers nothing else meanwhile.
-MAX_SCHEDULED_JOBS, MAX_SCHEDULED_BYTES = 1000, 10_000_000
+MAX_SCHEDULED_JOBS = 1000
+MAX_SCHEDULED_BYTES = 10_000_000
 #: Commands that workers and monitors such as Flower send all the time.
 ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
 #: Commands that revoke jobs, and may terminate them.
@@ -148,14 +149,15 @@ class ControlStore:
         self, app: Celery, /, seconds: object = None, **names: object
     ) -> Mapping[str, object]:
         """Pause a target, for some seconds or until it is resumed."""
-        target, until_ms = Target.parse(names), get_pause_end(self.partitions.own, seconds)
-        reply = self._change(target, "pause", lambda each: each.pause(target.pause_id, until_ms))
+        target = Target.parse(names)
+        until_ms = get_pause_end(self.partitions.own, seconds)
+        reply = self._change(target, "pause", lambda store: store.pause(target.pause_id, until_ms))
         return {**reply, **_check_names(app, target)}
 
     def resume(self, app: Celery, /, **names: object) -> Mapping[str, object]:
         """End the pause of a target."""
         target = Target.parse(names)
-        reply = self._change(target, "pause", lambda each: each.resume(target.pause_id))
+        reply = self._change(target, "pause", lambda store: store.resume(target.pause_id))
         return {**reply, **_check_names(app, target)}
 
     def _change(
@@ -164,9 +166,10 @@ class ControlStore:
         """Apply a change in a target's partitions, and return a reply that names those in which it has failed."""
         partitions = self.partitions
         stores = partitions.get_mapped(target.queue) if target.queue else partitions.get_all()
-        changed, errors = [], []
+        changed = []
+        errors = []
         # The worker's own partition goes first, since each one that is down takes a timeout.
-        for store in sorted(stores, key=lambda each: each is not self.partitions.own):
+        for store in sorted(stores, key=lambda candidate: candidate is not self.partitions.own):
             try:
                 apply(store)
             except REDIS_ERRORS as error:
@@ -282,7 +285,8 @@ class ControlHandlers:
         }
         if command not in FLEET_COMMANDS:
             details["worker"] = self.context.info.name
-        store, actor = self._store.partitions.default, audit.Actor(None, "remote control")
+        store = self._store.partitions.default
+        actor = audit.Actor(None, "remote control")
         try:  # Of the workers that receive a command, only the first records it.
             audit.add_entry(store, actor, command, details, self.context.worker_id)
         except REDIS_ERRORS as error:
@@ -296,7 +300,8 @@ class ControlHandlers:
         if not isinstance(queue, str) or queue.encode(errors="replace").decode() != queue:
             raise invalid_setting("queue", queue, "must be a string that can be encoded as UTF-8")
         queues = {queue: Queue.from_dict(queue, **options), **self.pool.app.amqp.queues}
-        settings, server = self.context.settings, self.context.broker.servers[0]
+        settings = self.context.settings
+        server = self.context.broker.servers[0]
         validate_queue_names(queues.values(), settings, server)
         if cluster := get_cluster_transport(server):
             cluster.validate_new_queue(queues[queue], settings)

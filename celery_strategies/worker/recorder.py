@@ -19,7 +19,8 @@ from celery_strategies.settings import Settings
 logger = get_logger(__name__)
 
 #: Seconds without a message after one that nobody has received, and after an error.
-IDLE_DELAY, ERROR_DELAY = 1, 600
+IDLE_DELAY = 1
+ERROR_DELAY = 600
 #: The values in a message. Times are in seconds.
 COLUMNS = ("submit_s", "tenant", "queue", "run_s", "wait_s", "weight")
 
@@ -34,7 +35,8 @@ class Recorder:
     """Report jobs from the worker's main process, so that its children need no connection."""
 
     def __init__(self, app: Celery, settings: Settings) -> None:
-        self._app, self._settings = app, settings
+        self._app = app
+        self._settings = settings
         self._silent_until = 0.0
 
     def watch(self, request: Any, **_: object) -> None:
@@ -58,7 +60,8 @@ class Recorder:
 
     def _report(self, request: Any, received_at: float) -> None:
         """Publish the ``COLUMNS`` of a job."""
-        message, started_at = request.message, request.time_start or time.time()
+        message = request.message
+        started_at = request.time_start or time.time()
         try:
             sent_at = message.properties.get(SENT_AT_PROPERTY, received_at)
             due_at = max(sent_at, request.eta.timestamp() if request.eta else 0)

@@ -48,7 +48,8 @@ class StateRestorer:
 
     def run_if_needed(self) -> None:
         """Restore the state if Redis may have lost it. After a failure, a later call tries again."""
-        worker, task_consumer = self._consumer.pool.table.worker, self._consumer.task_consumer
+        worker = self._consumer.pool.table.worker
+        task_consumer = self._consumer.task_consumer
         if worker.lease_id == self._lease_id or task_consumer is None:
             return
         # Each attempt on a frozen server would block the main process, so wait until the sidecar has reached Redis.
@@ -61,7 +62,8 @@ class StateRestorer:
         except Exception as error:  # A credential provider may raise anything.
             if self._failed_at is None:
                 logger.warning("Cannot restore the bindings and subscriptions: %s. Retrying", error)
-            self._lease_id, self._failed_at = None, time.monotonic()
+            self._lease_id = None
+            self._failed_at = time.monotonic()
         else:
             self._failed_at = None
 

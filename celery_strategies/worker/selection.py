@@ -76,7 +76,7 @@ def _configure_stock_worker(worker: WorkController, settings: Settings) -> None:
 def _count_levels(app: Celery, settings: Settings) -> int:
     """Return the most priority levels that any of an app's queues has, or 0."""
     return max(
-        (settings.get_priority_levels(each) or 0 for each in app.amqp.queues.values()), default=0
+        (settings.get_priority_levels(queue) or 0 for queue in app.amqp.queues.values()), default=0
     )
 
 

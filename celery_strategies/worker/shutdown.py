@@ -33,7 +33,8 @@ from celery_strategies.worker.control import REVOKE_COMMANDS
 logger = get_logger(__name__)
 
 #: Seconds between two checks whether the worker has stopped, and between two attempts to connect.
-POLL_INTERVAL, RETRY_DELAY = 0.2, 1
+POLL_INTERVAL = 0.2
+RETRY_DELAY = 1
 
 
 def _is_set(flag: object) -> bool:
@@ -72,7 +73,8 @@ class RevokeListener:
     """
 
     def __init__(self, context: WorkerContext, node: Any) -> None:
-        self._context, self._node = context, node
+        self._context = context
+        self._node = node
         self._has_warned = False
 
     def run(self) -> None:
@@ -91,7 +93,8 @@ class RevokeListener:
 
     def _listen(self) -> None:
         """Subscribe to remote control, and handle its messages until the worker has stopped."""
-        mailbox, worker = self._node.mailbox, self._context.table.worker
+        mailbox = self._node.mailbox
+        worker = self._context.table.worker
         # Not the node's own queue, whose binding may be that of a successor by now.
         queue = mailbox.get_queue(self._context.worker_id)
         channel: Any

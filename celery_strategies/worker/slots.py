@@ -68,7 +68,8 @@ class SlotsStep(bootsteps.StartStopStep):
 
     def create(self, consumer: Consumer) -> None:
         """Replace the task consumer. Make remote control reconnect promptly, also in a green worker."""
-        start_steps, ensure_connected = consumer.blueprint.start, consumer.ensure_connected
+        start_steps = consumer.blueprint.start
+        ensure_connected = consumer.ensure_connected
         self.restorer = StateRestorer(consumer)
 
         @reconnect_on_temporary_errors()
@@ -158,7 +159,8 @@ class SlotsStep(bootsteps.StartStopStep):
 
     def _repeat(self, consumer: Consumer, interval: float, function: Callable[[], object]) -> None:
         """Call *function* every *interval* seconds until the next start, and less often while the worker is dormant."""
-        start, worker = self._starts, consumer.pool.table.worker
+        start = self._starts
+        worker = consumer.pool.table.worker
 
         def plan() -> None:
             period = get_interval(worker, interval)

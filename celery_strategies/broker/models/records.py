@@ -97,7 +97,8 @@ class JobRecord(NamedTuple):
 
     def _apply_changes(self, envelope: Envelope) -> None:
         """Write the record's changes into its decoded message."""
-        fields, properties = self.fields, envelope["properties"]
+        fields = self.fields
+        properties = envelope["properties"]
         if "runs" in fields:
             properties.update(EarlierRuns.read(envelope).add_recorded(fields).as_properties())
         properties.update(json.loads(fields.get("properties", "{}")))
@@ -107,7 +108,8 @@ class JobRecord(NamedTuple):
         if "redelivered_at" in fields and isinstance(info := properties.get("delivery_info"), dict):
             info.update({"redelivered": True, REDELIVERED_AT_FIELD: fields["redelivered_at"]})
         if "merged" in fields:
-            own_id, envelope[UNIQUE_FIELD] = envelope["headers"]["id"], fields["unique"]
+            own_id = envelope["headers"]["id"]
+            envelope[UNIQUE_FIELD] = fields["unique"]
             for section, name in ID_FIELDS:
                 if envelope[section].get(name) == own_id:
                     envelope[section][name] = self.id

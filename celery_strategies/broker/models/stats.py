@@ -12,7 +12,7 @@ from celery_strategies.utils import encode_prefix
 #: The upper bounds of the buckets of a histogram, in seconds: ten for each power of ten, from 1 ms to 92 days. Each is
 #: at most a third above the one before. Redis stores their indexes, so they must not change.
 _DIGITS = (1, 1.2, 1.5, 2, 2.5, 3, 4, 5, 6, 8)
-BOUNDS = (*(float(f"{each}e{power}") for power in range(-3, 7) for each in _DIGITS), math.inf)
+BOUNDS = (*(float(f"{digits}e{power}") for power in range(-3, 7) for digits in _DIGITS), math.inf)
 
 OutcomeKind: TypeAlias = Literal["succeeded", "ignored", "expected", "failed", "retried", "backoff"]
 

@@ -88,7 +88,9 @@ def iter_audit_log(store: Store) -> Iterator[AuditEntry]:
 
 def _iter_stream(store: Store, stream: str) -> Iterator[AuditEntry]:
     """Yield a stream's entries, newest first, without those that a later one names in ``replaces``."""
-    key, start, replaced = store.keys.audit_log(stream), b"+", set()
+    key = store.keys.audit_log(stream)
+    start = b"+"
+    replaced = set()
     while entries := store.connection.execute("XREVRANGE", key, start, "-", "COUNT", PAGE_SIZE):
         for entry_id, (_, encoded, *_) in entries:
             entry = AuditEntry(

@@ -20,7 +20,8 @@ from celery_strategies.broker.store.base import PAGE_SIZE, SCAN_SIZE
 from celery_strategies.utils import batched
 
 #: The most bytes and the most messages of one read from Kombu's keys.
-MAX_BATCH_BYTES, MAX_BATCH_SIZE = 500_000, 500
+MAX_BATCH_BYTES = 500_000
+MAX_BATCH_SIZE = 500
 #: The body of a message, or the length that stands for it, begins within this many bytes.
 BODY_OFFSET = 50
 BODY_START = re.compile(rb'"body": "')
@@ -142,7 +143,8 @@ class MessageReader:
 
     def __init__(self, store: Store, *, with_bodies: bool = True) -> None:
         self.with_bodies = with_bodies
-        self.store, self._execute = store, store.connection.execute
+        self.store = store
+        self._execute = store.connection.execute
         #: For Kombu's keys. It follows the size of the messages that were read last.
         self._batch_size = 8
         #: Of the list that was read last.
@@ -160,15 +162,15 @@ class MessageReader:
 
     def peek(self, lists: Sequence[JobList]) -> Iterator[tuple[JobList, StoredJob]]:
         """Yield the next job of each list that is not empty."""
-        parts = [each for each in lists if each.is_subqueue]
-        commands = [("ZRANGEBYSCORE", each.key, *each.scores, "LIMIT", 0, 1) for each in parts]
+        parts = [job_list for job_list in lists if job_list.is_subqueue]
+        commands = [("ZRANGEBYSCORE", part.key, *part.scores, "LIMIT", 0, 1) for part in parts]
         replies = zip(execute_batched(self.store, commands), parts, strict=True)
-        by_reference = {reply[0]: each for reply, each in replies if reply}
+        by_reference = {reply[0]: job_list for reply, job_list in replies if reply}
         for record in self.read_records(list(by_reference)):
             yield by_reference[record.reference], StoredJob.from_record(record)
-        for each in lists:
-            if not each.is_subqueue and (first := self._read_range(each.key, 0, 1)):
-                yield each, StoredJob(first[0], None)
+        for job_list in lists:
+            if not job_list.is_subqueue and (first := self._read_range(job_list.key, 0, 1)):
+                yield job_list, StoredJob(first[0], None)
 
     def sample(self, job_list: JobList, step: int) -> Iterator[bytes]:
         """Yield one in *step* messages of one of Kombu's lists."""
@@ -223,20 +225,23 @@ class MessageReader:
 
     def _iter_subqueue(self, job_list: JobList) -> Iterator[list[StoredJob]]:
         """Yield the jobs in one part of a subqueue, but none that joins it after the first read."""
-        key, (start, end), count = job_list.key, job_list.scores, 0
+        key = job_list.key
+        (start, end) = job_list.scores
+        count = 0
         options = ("WITHSCORES", "LIMIT", 0)
         if not (last := self._execute("ZREVRANGEBYSCORE", key, end, start, *options, 1)):
             return
         while flat := self._execute("ZRANGEBYSCORE", key, start, last[1], *options, PAGE_SIZE):
             positions = {reference: i for i, reference in enumerate(flat[::2], count)}
             yield [
-                StoredJob.from_record(each, job_list, positions[each.reference])
-                for each in self.read_records(flat[::2])
-                if each.state is RecordState.QUEUED and each.subqueue == job_list.subqueue
+                StoredJob.from_record(record, job_list, positions[record.reference])
+                for record in self.read_records(flat[::2])
+                if record.state is RecordState.QUEUED and record.subqueue == job_list.subqueue
             ]
             if flat[-1] == last[1]:
                 return
-            start, count = f"({flat[-1].decode()}", count + len(positions)
+            start = f"({flat[-1].decode()}"
+            count = count + len(positions)
 
     def _iter_kombu_list(self, queue: str, job_list: JobList) -> Iterator[list[StoredJob]]:
         """Yield the messages of one of Kombu's lists, up to as many as the list had when it was measured."""
@@ -286,17 +291,19 @@ class MessageReader:
         keys = self.store.keys
         ranges = [(keys.job_set(queue, state), b"")]
         if tenant is not None:
-            prefixes = (get_tenant_range(each, state.value) for each in (tenant, ID_SEPARATOR))
+            prefixes = (get_tenant_range(name, state.value) for name in (tenant, ID_SEPARATOR))
             ranges = [(keys.by_tenant(queue), prefix) for prefix in prefixes]
         parts = [self._iter_members(key, prefix, last) for key, prefix in ranges]
         members = heapq.merge(*parts, reverse=last is None)
         for page in batched(members, PAGE_SIZE):
-            records = self.read_records([parse_member(each)[1] for each in page])
-            yield [StoredJob.from_record(each) for each in records if each.state is state]
+            records = self.read_records([parse_member(member)[1] for member in page])
+            yield [StoredJob.from_record(record) for record in records if record.state is state]
 
     def _iter_members(self, key: str, prefix: bytes, last: bytes | None) -> Iterator[bytes]:
         """Yield what follows a prefix in the members of a sorted set, in the order of :meth:`iter_set`."""
-        command, start, end = "ZREVRANGEBYLEX", b"(%s\xff" % prefix, b"[" + prefix
+        command = "ZREVRANGEBYLEX"
+        start = b"(%s\xff" % prefix
+        end = b"[" + prefix
         if last is not None:
             command, start, end = "ZRANGEBYLEX", end, end + last
         while page := self._execute(command, key, start, end, "LIMIT", 0, PAGE_SIZE):
@@ -305,7 +312,8 @@ class MessageReader:
 
     def iter_stock_reservations(self) -> Iterator[list[StoredJob]]:
         """Yield batches of the messages that stock workers hold, from all queues."""
-        key, cursor = self.store.keys.unacked, b"0"
+        key = self.store.keys.unacked
+        cursor = b"0"
         while True:
             cursor, flat = self._execute("HSCAN", key, cursor, "COUNT", self._batch_size)
             self._adapt(flat[1::2])

@@ -8,9 +8,11 @@ from typing import Any
 
 def uncount_member(backend: Any, member: dict[str, Any], dry_run: bool) -> bool:
     """Remove a member's failure from its chord. Return False if the chord has ended."""
-    keys = [backend.get_key_for_group(member["group_id"], f".{each}") for each in "jstd"]
+    keys = [backend.get_key_for_group(member["group_id"], f".{suffix}") for suffix in "jstd"]
     index = "+inf" if member.get("group_index") is None else member["group_index"]
-    client, task_id, failures = backend.client, member["task_id"], []
+    client = backend.client
+    task_id = member["task_id"]
+    failures = []
     is_list = client.type(keys[0]) == b"list"
     for entry in (
         client.lrange(keys[0], 0, -1) if is_list else client.zrangebyscore(keys[0], index, index)

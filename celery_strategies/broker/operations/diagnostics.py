@@ -20,7 +20,8 @@ def probe_worker_commands(store: OperatorStore) -> None:
     Raises:
         ResponseError: Redis refused a command, for example because of an ACL or a lack of memory.
     """
-    keys, execute = store.keys, store.connection.execute
+    keys = store.keys
+    execute = store.connection.execute
     worker_id = f"doctor-{uuid.uuid4().hex[:8]}"
     store.functions = None  # Workers must be able to fall back to scripts, and a check must leave no library behind.
     # This writes nothing. A full server refuses it, and would otherwise keep a dead worker and its queue.
@@ -65,11 +66,16 @@ def describe_foreign_key(store: Store, queues: Iterable[str]) -> str | None:
 
 def find_unregistered_workers(store: Store) -> set[str]:
     """Return the ids of workers that have a hash, but no entry in the worker registry."""
-    keys, execute = store.keys, store.connection.execute
+    keys = store.keys
+    execute = store.connection.execute
     existing = {key.removeprefix(keys.worker("")) for key in scan_keys(store, keys.worker("*"))}
     registered = {worker_id.decode() for worker_id in execute("ZRANGE", keys.workers, 0, -1)}
     # Workers may have started or stopped during the scan.
-    return {each for each in existing - registered if execute("EXISTS", keys.worker(each))}
+    return {
+        worker_id
+        for worker_id in existing - registered
+        if execute("EXISTS", keys.worker(worker_id))
+    }
 
 
 def register_as_expired(store: Store, worker_id: str) -> None:

@@ -101,6 +101,6 @@ def split_edits(edits: Iterable[Edit]) -> Iterator[list[Edit]]:
 
 def end_holds(store: Store, queue: str, tenant: str | None) -> None:
     """Let the ordered sequences of a queue, or of one tenant, go on whose first job an edit has removed."""
-    for each in get_subqueue_index(store, queue, [tenant, None] if tenant else ()):
-        if each.throttled_by:
-            store.run_script("end_hold", queue, each.priority, each.subqueue.encode())
+    for job_list in get_subqueue_index(store, queue, [tenant, None] if tenant else ()):
+        if job_list.throttled_by:
+            store.run_script("end_hold", queue, job_list.priority, job_list.subqueue.encode())

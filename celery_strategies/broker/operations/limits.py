@@ -101,7 +101,9 @@ def get_overrides(store: Store, now: float) -> dict[LimitId, Limit]:
     """Return the limits that an operator has overridden or paused. The rules in queue options are not applied."""
     members = store.scan_items("ZSCAN", store.keys.overrides)
     limits = get_limits(store, [LimitId.parse(member.decode()) for member, _ in members], now)
-    return {each.id: each for each in limits.values() if each.is_overridden or each.paused_until}
+    return {
+        limit.id: limit for limit in limits.values() if limit.is_overridden or limit.paused_until
+    }
 
 
 def get_default_overrides(

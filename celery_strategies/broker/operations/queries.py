@@ -42,7 +42,8 @@ SUBQUEUE_LISTS: dict[ListKind, tuple[str, str]] = {
     "jobs": (str(constants.DUE_BELOW), "+inf"),
 }
 #: Of a queue with more subqueues than this, a snapshot reads a sample of about ``SAMPLE_SIZE`` tenants.
-MAX_SUBQUEUES, SAMPLE_SIZE = 3000, 1000
+MAX_SUBQUEUES = 3000
+SAMPLE_SIZE = 1000
 #: The fields that ``note_if_large`` in ``_classifier.lua`` writes.
 LARGE_FIELDS = [
     f"large:{level}:{n:x}" for level in range(constants.MIN_LARGE_LEVEL, 25) for n in range(16)
@@ -177,9 +178,14 @@ def find_used_queues(store: Store, queues: Sequence[QueueSpec]) -> set[str]:
 
 def has_own_keys(store: Store, queue: QueueSpec) -> bool:
     """Return whether a queue has options, keys of this package, or messages in the lists of its priorities."""
-    keys, name = store.keys, queue.name
-    templates = (each for each in get_templates().values() if PARAMETER.findall(each) == ["queue"])
-    own_keys = [keys.format(each, name) for each in templates]
+    keys = store.keys
+    name = queue.name
+    templates = (
+        template
+        for template in get_templates().values()
+        if PARAMETER.findall(template) == ["queue"]
+    )
+    own_keys = [keys.format(template, name) for template in templates]
     try:
         return bool(
             store.connection.execute("EXISTS", *own_keys, *keys.kombu_lists([queue]))
@@ -249,7 +255,9 @@ def count_revokes(store: Store) -> int:
 
 def is_classifying(store: Store, queues: Sequence[str]) -> bool:
     """Return whether a worker is sorting a backlog of any of these queues by tenant."""
-    return any(execute_batched(store, [("EXISTS", store.keys.classifier(each)) for each in queues]))
+    return any(
+        execute_batched(store, [("EXISTS", store.keys.classifier(queue)) for queue in queues])
+    )
 
 
 def get_revoke_times(store: Store, task_ids: Sequence[str]) -> dict[str, float]:
@@ -332,7 +340,10 @@ def _read_state(store: Store, queue: str, fields: Sequence[str]) -> dict[str, st
 
 def get_weights(store: Store, queue: str, subqueues: Iterable[JobList]) -> dict[str | None, float]:
     """Return the weight headers of the subqueues' tenants. Of several, that of the highest priority wins."""
-    tenants = {f"weight:{each.priority}:{each.tenant or ''}": each.tenant for each in subqueues}
+    tenants = {
+        f"weight:{subqueue.priority}:{subqueue.tenant or ''}": subqueue.tenant
+        for subqueue in subqueues
+    }
     state = _read_state(store, queue, sorted(tenants, reverse=True))
     return {tenants[field]: float(weight) for field, weight in state.items()}
 
@@ -368,15 +379,19 @@ def get_stopped(store: Store, queue: str) -> dict[tuple[str | None, int], bool]:
 
 def get_kombu_lists(store: Store, queue: str, priorities: Iterable[int]) -> list[JobList]:
     """Return the non-empty lists to which Kombu publishes these priorities of a queue."""
-    lists = [JobList(store.keys.kombu_list(queue, each), each, 0) for each in priorities]
+    lists = [
+        JobList(store.keys.kombu_list(queue, priority), priority, 0) for priority in priorities
+    ]
     return measure_lists(store, lists)
 
 
 def measure_lists(store: Store, lists: Sequence[JobList]) -> list[JobList]:
     """Return the lists that are not empty, with their current lengths."""
     commands = [
-        ("ZCOUNT", each.key, *each.scores) if each.is_subqueue else ("LLEN", each.key)
-        for each in lists
+        ("ZCOUNT", job_list.key, *job_list.scores)
+        if job_list.is_subqueue
+        else ("LLEN", job_list.key)
+        for job_list in lists
     ]
     lengths = execute_batched(store, commands)
     return [
@@ -403,12 +418,12 @@ def sample_tenants(
         for priority in ALL_PRIORITIES
         for is_blocked, scores in ((False, ("-inf", "(inf")), (True, ("inf", "inf")))
     }
-    replies = execute_batched(store, [("ZCOUNT", *each) for each in ranges.values()])
+    replies = execute_batched(store, [("ZCOUNT", *score_range) for score_range in ranges.values()])
     counts = +Counter(dict(zip(ranges, replies, strict=True)))
     share = math.ceil((size or SAMPLE_SIZE) / max(1, len(counts))) + extra
-    commands = [("ZRANGEBYSCORE", *ranges[each], "LIMIT", 0, share) for each in counts]
+    commands = [("ZRANGEBYSCORE", *ranges[priority], "LIMIT", 0, share) for priority in counts]
     members = (member for reply in execute_batched(store, commands) for member in reply)
-    return {SubqueueId.parse(each.decode(errors="replace")).tenant for each in members}, counts
+    return {SubqueueId.parse(member.decode(errors="replace")).tenant for member in members}, counts
 
 
 def sample_subqueues(
@@ -419,37 +434,43 @@ def sample_subqueues(
     In that case, return the lists of the *named* tenants, of the largest, and of a sample. The jobs of all other
     tenants are divided among the lists of the sample, as ``unlisted``.
     """
-    indexes = [("ZCARD", store.keys.subqueues(queue, each)) for each in ALL_PRIORITIES]
+    indexes = [("ZCARD", store.keys.subqueues(queue, priority)) for priority in ALL_PRIORITIES]
     if sum(execute_batched(store, indexes)) <= MAX_SUBQUEUES:
         return get_subqueues(store, queue)
     state = _read_state(store, queue, ["size", *LARGE_FIELDS])
-    total, named = int(state.pop("size", 0)), {*named, *state.values()}
+    total = int(state.pop("size", 0))
+    named = {*named, *state.values()}
     sample, counts = sample_tenants(store, queue, size, extra=len(named))
     index = get_subqueue_index(store, queue, sample | named)
-    lists = measure_subqueues(store, sorted(index, key=lambda each: each.part))
+    lists = measure_subqueues(store, sorted(index, key=lambda subqueue: subqueue.part))
     # The named tenants are not typical. Any other list stands for the unread subqueues of its part.
-    typical = Counter(each.part for each in index if each.tenant not in named)
-    unread = counts - Counter(each.part for each in index)
+    typical = Counter(subqueue.part for subqueue in index if subqueue.tenant not in named)
+    unread = counts - Counter(subqueue.part for subqueue in index)
     weights = [
-        0 if each.tenant in named else each.length * unread[each.part] / typical[each.part]
-        for each in lists
+        0
+        if job_list.tenant in named
+        else job_list.length * unread[job_list.part] / typical[job_list.part]
+        for job_list in lists
     ]
     if unread and not any(weights):
-        weights = [each.length for each in lists]
-    scale = max(0, total - sum(each.length for each in lists)) / (sum(weights) or 1)
-    ends = [round(scale * each) for each in accumulate(weights, initial=0)]
-    return [each._replace(unlisted=ends[i + 1] - ends[i]) for i, each in enumerate(lists)]
+        weights = [job_list.length for job_list in lists]
+    scale = max(0, total - sum(job_list.length for job_list in lists)) / (sum(weights) or 1)
+    ends = [
+        round(scale * cumulative_weight) for cumulative_weight in accumulate(weights, initial=0)
+    ]
+    return [job_list._replace(unlisted=ends[i + 1] - ends[i]) for i, job_list in enumerate(lists)]
 
 
 def measure_subqueues(store: Store, subqueues: Iterable[JobList]) -> list[JobList]:
     """Return the non-empty lists of some results of :func:`get_subqueue_index`, each subqueue's in fetch order."""
-    lists = [each._replace(kind=kind) for each in subqueues for kind in SUBQUEUE_LISTS]
+    lists = [subqueue._replace(kind=kind) for subqueue in subqueues for kind in SUBQUEUE_LISTS]
     return measure_lists(store, lists)
 
 
 def get_position(store: Store, subqueue: JobList, reference: bytes) -> tuple[JobList, int]:
     """Return the list of a subqueue that has a job, and the number of jobs before it there."""
-    key, due = subqueue.key, SUBQUEUE_LISTS["due"]
+    key = subqueue.key
+    due = SUBQUEUE_LISTS["due"]
     rank, due_count = execute_batched(store, [("ZRANK", key, reference), ("ZCOUNT", key, *due)])
     if (rank or 0) < due_count:
         return subqueue._replace(kind="due"), rank or 0
@@ -482,20 +503,25 @@ def _read_index(
     indexes = {priority: store.keys.subqueues(queue, priority) for priority in ALL_PRIORITIES}
     if not tenants:
         for priority, key in indexes.items():
-            yield from ((priority, *each) for each in store.scan_items("ZSCAN", key))
+            yield from ((priority, *entry) for entry in store.scan_items("ZSCAN", key))
         return
-    prefixes = [get_tenant_range(each, "throttled") for each in tenants]
+    prefixes = [get_tenant_range(tenant, "throttled") for tenant in tenants]
     key = store.keys.by_tenant(queue)
-    commands = [("ZRANGEBYLEX", key, b"[" + each, b"(%s\xff" % each) for each in prefixes]
-    replies = execute_batched(store, [*(("EXISTS", each) for each in indexes.values()), *commands])
-    main = [(each or "").encode(errors="replace") for each in tenants]
+    commands = [
+        ("ZRANGEBYLEX", key, b"[" + tenant_prefix, b"(%s\xff" % tenant_prefix)
+        for tenant_prefix in prefixes
+    ]
+    replies = execute_batched(
+        store, [*(("EXISTS", index_key) for index_key in indexes.values()), *commands]
+    )
+    main = [(tenant or "").encode(errors="replace") for tenant in tenants]
     members = {priority: list(main) for priority in indexes if replies[priority]}
     for prefix, throttled in zip(prefixes, replies[len(indexes) :], strict=True):
-        for waiter in (each.removeprefix(prefix) for each in throttled):
+        for waiter in (member.removeprefix(prefix) for member in throttled):
             members.setdefault(int(waiter[:1]), []).append(waiter[1:])
     for priority, names in members.items():
         scores = store.connection.execute("ZMSCORE", indexes[priority], *names)
-        yield from ((priority, *each) for each in zip(names, scores, strict=True))
+        yield from ((priority, *entry) for entry in zip(names, scores, strict=True))
 
 
 def get_subqueue_index(
@@ -528,7 +554,13 @@ def get_subqueue_index(
             finish_times[priority, subqueue] = finish_times.get(
                 (priority, SubqueueId(subqueue.tenant)), math.inf
             )
-    pauses = list({each.limit for _, each in throttled if each.limit and each.limit.paused_task})
+    pauses = list(
+        {
+            subqueue_id.limit
+            for _, subqueue_id in throttled
+            if subqueue_id.limit and subqueue_id.limit.paused_task
+        }
+    )
     limits = get_limits(store, pauses, get_time(store)) if pauses else {}
     resumed = {limit.id for limit in limits.values() if not limit.is_suspended}
     return [

@@ -92,7 +92,8 @@ class OperatorStore(Store):
             batch_size: The number of jobs that one call deletes.
         """
         self.return_jobs()
-        total, digits = 0, "".join(map(str, priorities))
+        total = 0
+        digits = "".join(map(str, priorities))
         while True:
             deleted, freed = self.run_script("purge", queue, digits, batch_size)
             if not deleted and not freed:
@@ -191,7 +192,7 @@ def open_store(
     # A connection that has failed over stays with its server.
     servers = sorted(
         split_failover_list(connection, overrides),
-        key=lambda each: get_address(each) != get_address(connection),
+        key=lambda candidate: get_address(candidate) != get_address(connection),
     )
     store = Broker(servers).open_store(timeout=timeout)
     store.connection.redirect_timeout = timeout

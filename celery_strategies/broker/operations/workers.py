@@ -47,7 +47,8 @@ def get_workers(store: Store, now: float) -> list[RegisteredWorker]:
     keys = store.keys
     workers = []
     for member, score in dict(store.scan_items("ZSCAN", keys.workers)).items():
-        worker_id, lease_expiry = member.decode(), float(score) / 1000
+        worker_id = member.decode()
+        lease_expiry = float(score) / 1000
         fields = dict(store.scan_items("HSCAN", keys.worker(worker_id)))
         info = WorkerInfo.parse(fields[b"info"]) if b"info" in fields else WorkerInfo(worker_id)
         lease_ms = float(fields.get(b"lease_ms") or 1000 * info.lease)
@@ -55,12 +56,12 @@ def get_workers(store: Store, now: float) -> list[RegisteredWorker]:
         held = [StoredReservation.parse(fields[slot]) for slot in fields if slot.isdigit()]
         jobs = [
             RunningJob(
-                **vars(each),
+                **vars(reservation),
                 worker=info.name,
                 worker_is_alive=is_alive,
-                started_at=each.delivery_tag.fetched_at,
+                started_at=reservation.delivery_tag.fetched_at,
             )
-            for each in held
+            for reservation in held
         ]
         workers.append(
             RegisteredWorker(
@@ -91,12 +92,13 @@ def count_slots(
     workers: Iterable[RegisteredWorker], options: Mapping[str, QueueOptions]
 ) -> Counter[str | None]:
     """Return the slots of each queue, and under None of all with tenants, as ``_slots.lua`` counts them."""
-    slots, highest = Counter[str | None](), dict[str, float]()
+    slots = Counter[str | None]()
+    highest = dict[str, float]()
     infos = [worker for worker in workers if not worker.stopping]
-    for info in sorted(infos, key=lambda each: -each.consumer_priority):
+    for info in sorted(infos, key=lambda worker: -worker.consumer_priority):
         priority = info.consumer_priority
-        served = [each for each in info.queues if highest.setdefault(each, priority) == priority]
+        served = [queue for queue in info.queues if highest.setdefault(queue, priority) == priority]
         slots.update(dict.fromkeys(served, info.slots))
-        if any(options[each].tenant_header for each in served if each in options):
+        if any(options[queue].tenant_header for queue in served if queue in options):
             slots[None] += info.slots
     return slots

@@ -106,7 +106,7 @@ class BaseStore:
         self, task_ids: Sequence[str], lists: Sequence[str], *, with_bodies: bool = True
     ) -> Iterator[Reply]:
         """Yield the triples of ``read_records.lua`` for some task ids, and for the newest messages of some lists."""
-        names = [each.encode(errors="replace") for each in task_ids if "\0" not in each]
+        names = [task_id.encode(errors="replace") for task_id in task_ids if "\0" not in task_id]
         return self._read_records(names, are_ids=True, with_bodies=with_bodies, lists=lists)
 
     def _read_records(
@@ -125,8 +125,8 @@ class BaseStore:
         """Move the jobs in the outbox to Kombu's lists. Call this after each script that may return jobs there."""
         while references := self.connection.execute("LRANGE", self.keys.outbox, 0, 9):
             arguments: dict[bytes, tuple[Argument, Argument]] = dict.fromkeys(references, ("", ""))
-            for each in self.read_records(references):
-                arguments[each.reference] = each.digest, each.render()
+            for record in self.read_records(references):
+                arguments[record.reference] = record.digest, record.render()
             flat = (value for name, values in arguments.items() for value in (name, *values))
             self.run_script("return_jobs", *flat)
 

@@ -78,7 +78,7 @@ class QueueOperations(BaseStore):
         """Return the first *count* messages that wait for their ETA, or fewer if those exceed *max_bytes*."""
         members = self.connection.execute("ZRANGE", self.keys.scheduled(queue), 0, count - 1)
         envelopes = []
-        for record in self.read_records([parse_member(each)[1] for each in members[:count]]):
+        for record in self.read_records([parse_member(member)[1] for member in members[:count]]):
             envelopes.append(decode_envelope(record.render()))
             if (max_bytes := max_bytes - len(record.message)) <= 0:
                 break
@@ -111,7 +111,9 @@ class QueueOperations(BaseStore):
     def reconcile_running(self) -> int:
         """Do now, for all workers, what their sidecars do periodically. Return the number of corrections."""
         worker_ids = {member.decode() for member, _ in self.scan_items("ZSCAN", self.keys.workers)}
-        corrections = sum(sum(self.refresh_reservations_in_batches(each)) for each in worker_ids)
+        corrections = sum(
+            sum(self.refresh_reservations_in_batches(worker_id)) for worker_id in worker_ids
+        )
         return corrections + sum(self.prune_running_in_batches())
 
     def _run_with_cursor(self, script: str, argument: Argument) -> Iterator[int]:
@@ -214,7 +216,7 @@ def _build_work_checks(
         [key for name, _ in queues for key in (keys.scheduled(name), keys.timers(name))]
         + [keys.outbox],
         [keys.unreported(name) for name, _ in queues],
-        [keys.subqueues(name, each) for name, priorities in queues for each in priorities]
+        [keys.subqueues(name, priority) for name, priorities in queues for priority in priorities]
         + keys.kombu_lists(queues),
         keys.kombu_lists(with_tenants),
     )

@@ -272,7 +272,7 @@ class ReservationOperations(BaseStore):
         traceback: str = "",
     ) -> bool:
         """End a reservation, keep its message as failed, and log the reason."""
-        text, trace = (each.encode(errors="backslashreplace") for each in (reason, traceback))
+        text, trace = (text.encode(errors="backslashreplace") for text in (reason, traceback))
         reply = self.run_script(
             "fail_job", tag.encode(), text, cause.value, int(started), None, trace
         )
@@ -304,7 +304,8 @@ class ReservationOperations(BaseStore):
         reply = self.run_script("claim_report", now * 1000, claim_ms, *queues)
         if not reply:
             return None
-        record, now_ms = JobRecord.parse(*reply[:3]), reply[3]
+        record = JobRecord.parse(*reply[:3])
+        now_ms = reply[3]
         if record.state is RecordState.UNREPORTED:
             return CancelledJob.from_record(record)
         failure = record.fields["failure"]
@@ -346,7 +347,7 @@ class ReservationOperations(BaseStore):
         """
         reservation = self.get_reservation(tag)
         records = self.read_records([reservation.reference.encode()] if reservation else [])
-        envelope = next((json.loads(each.render()) for each in records), None)
+        envelope = next((json.loads(record.render()) for record in records), None)
         key = self.keys.worker(tag.worker_id)
         return envelope, not self.connection.execute("HEXISTS", key, tag.encode())
 

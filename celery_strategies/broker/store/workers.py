@@ -57,7 +57,8 @@ class WorkerOperations(BaseStore):
             renew_locks: Whether to renew the single active consumer locks that the worker holds.
             wants_dormancy: Whether the worker asks to become or to stay dormant.
         """
-        encoded_info, declared = info.encode(), [each.encode() for each in options]
+        encoded_info = info.encode()
+        declared = [queue_options.encode() for queue_options in options]
         digest = hashlib.sha256("".join([encoded_info, *declared]).encode()).hexdigest()[:20]
         dormant_ms = int(1000 * info.dormant_interval) if wants_dormancy else None
         arguments = (worker_id, digest, int(renew_locks), dormant_ms)
@@ -137,7 +138,7 @@ class WorkerOperations(BaseStore):
             return reply
 
         # The script would read and sort all reservations for each batch. Only the last batch is left to it.
-        tags = {each.delivery_tag for each in self.get_reservations(worker_id)}
+        tags = {reservation.delivery_tag for reservation in self.get_reservations(worker_id)}
         oldest_first = sorted(tags, key=lambda tag: tag.fetched_at_us)
         while len(oldest_first) > UNREGISTER_BATCH_SIZE:
             if not (reply := run_batch(oldest_first[-UNREGISTER_BATCH_SIZE:])):

@@ -168,7 +168,8 @@ class AsyncDelivery(CancellableDelivery):
 
     def run_coroutine(self, job: coroutines.CoroutineJob) -> object:
         """Start a coroutine and return its result. Both time limits cancel it; the hard one also stops waiting."""
-        self.coroutine_job, task = job, job.start()
+        self.coroutine_job = job
+        task = job.start()
         # The job may have been cancelled while the tracer was storing STARTED.
         if self.cancelled_by:
             job.cancel(GreenletExit())
@@ -180,7 +181,8 @@ class AsyncDelivery(CancellableDelivery):
             now = time.monotonic()
             if soft_deadline <= now and soft_deadline < state.hard_deadline:
                 job.cancel(SoftTimeLimitExceeded())
-                soft_deadline, self.has_soft_timed_out = math.inf, True
+                soft_deadline = math.inf
+                self.has_soft_timed_out = True
             elif state.hard_deadline <= now:
                 self.has_timed_out = True
                 task.cancel()
@@ -212,7 +214,8 @@ class AsyncPool(CancellablePool):
     def create_store_pool(self) -> StorePool:
         """Return connections that yield to the event loop, and make all other waits of slots yield too."""
         self.context.slot_wakeup = AsyncWakeupPipe(self.loop, self.context.slot_wakeup)
-        broker, worker = self.context.broker, self.table.worker
+        broker = self.context.broker
+        worker = self.table.worker
         # The slots and the threads of tasks cannot share connections, so they divide the limit.
         limit = broker.max_connections
         for_threads = max(1, limit // 3)

@@ -176,7 +176,8 @@ class SlotPool(BasePool, Generic[Handle]):
 
     def reap(self, index: int) -> None:
         """Ack or requeue the message that an exited slot still holds, depending on how far the job got."""
-        store, state = self.context.store, self.table.slots[index]
+        store = self.context.store
+        state = self.table.slots[index]
         # A fetch without queues returns the reservation, and makes Redis refuse the slot's calls still in transit.
         state.call_number += 1
         held = store.fetch(self.context.worker_id, index, (), call_number=state.call_number)
@@ -214,12 +215,13 @@ class SlotPool(BasePool, Generic[Handle]):
 
     def get_demand(self) -> int:
         """Return this worker's running jobs plus its queues' backlog, plus one if ended jobs are unreported."""
-        store, queues = self.context.store, list(self.context.queues)
+        store = self.context.store
+        queues = list(self.context.queues)
         if self.table.worker.is_dormant and (
             self.table.has_idle_slot() or not store.has_work(queues, with_timers=False)
         ):
             return 0
-        backlog = sum(store.count_backlog(*each).queued for each in queues)
+        backlog = sum(store.count_backlog(*queue).queued for queue in queues)
         return self.table.count_busy() + backlog + self.table.worker.has_unreported_jobs
 
     # Celery's pool interface
@@ -283,7 +285,8 @@ class SlotPool(BasePool, Generic[Handle]):
 
     def finish_shutdown(self, timeout: float = math.inf) -> None:
         """Reap slots for up to *timeout* seconds, then unregister the worker, unless a slot is still running."""
-        hub, deadline = get_event_loop(), time.monotonic() + timeout
+        hub = get_event_loop()
+        deadline = time.monotonic() + timeout
         while time.monotonic() < deadline and (
             awaited := list(filter(self.should_wait_for, list(self.slots.values())))
         ):

@@ -122,7 +122,9 @@ class Child:
         The hard limit also sets ``should_stop`` and ``exceeded_time_limit``. A child that has not initialized by its
         startup deadline is killed.
         """
-        state, job_id, now = self.state, self.state.job, time.monotonic()
+        state = self.state
+        job_id = self.state.job
+        now = time.monotonic()
         with self._lock:
             if now > self._startup_deadline:
                 self._startup_deadline = math.inf

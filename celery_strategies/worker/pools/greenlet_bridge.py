@@ -107,7 +107,8 @@ class AsyncConnection(RedisConnection):
         """Yield to the event loop until the start of a reply has arrived, then read the whole reply."""
         if not upstream.has_buffered_data(raw):
             # Given a socket object rather than a number, asyncio formats its repr, which is slow.
-            loop, fd = asyncio.get_running_loop(), upstream.get_socket(raw).fileno()
+            loop = asyncio.get_running_loop()
+            fd = upstream.get_socket(raw).fileno()
             readable: Future[bool | None] = loop.create_future()
             loop.add_reader(fd, resolve, readable, True)
             try:

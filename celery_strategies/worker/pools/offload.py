@@ -139,7 +139,9 @@ def _offload_backend(backend: Any, get_backend: Callable[[], Any]) -> None:
         if not is_in_slot():
             return method(*args, **kwargs)
         request = kwargs.get("request")
-        has_errbacks = any(getattr(request, each, None) for each in ("errbacks", "chord", "chain"))
+        has_errbacks = any(
+            getattr(request, attribute, None) for attribute in ("errbacks", "chord", "chain")
+        )
         return call_off_loop(
             errback_threads if name == "mark_as_failure" and has_errbacks else result_threads,
             lambda: getattr(get_backend(), name)(*args, **kwargs),

@@ -55,7 +55,8 @@ from celery_strategies.worker.pools.process_slot import ChildConfig, SlotWorker
 logger = get_logger(__name__)
 
 #: The bounds of the doubling delay after a child has crashed at startup, in seconds.
-MIN_RESTART_DELAY, MAX_RESTART_DELAY = 1, 30
+MIN_RESTART_DELAY = 1
+MAX_RESTART_DELAY = 30
 #: Seconds that children have to run their exit hooks in a cold shutdown, before they are killed.
 TERMINATE_TIMEOUT = 2
 
@@ -131,7 +132,8 @@ class ProcessPool(SlotPool[Child]):
 
     def register_with_event_loop(self, hub: Hub) -> None:
         """Supervise as soon as a child exits. Celery calls this after each reconnect, which resets the hub."""
-        self.hub, self._hub_thread = hub, threading.get_ident()
+        self.hub = hub
+        self._hub_thread = threading.get_ident()
         for sentinel in list(self._sentinels):
             self._unwatch_exit(hub, sentinel)
         for child in list(self.slots.values()):
@@ -178,7 +180,8 @@ class ProcessPool(SlotPool[Child]):
             job.request.time_start = child.state.started_at
             job.request.worker_pid = child.process.pid
             job.request.acknowledged = not job.request.task.acks_late
-            child.job, child.job_id = job, job_id
+            child.job = job
+            child.job_id = job_id
         if child.job is None or not child.is_running(child.job_id):
             return None
         # Celery replaces it after each reconnect.
@@ -228,7 +231,8 @@ class ProcessPool(SlotPool[Child]):
         child = self.slots[index]
         if child.exit_reported:
             return
-        child.exit_reported, child.state.pid = True, 0
+        child.exit_reported = True
+        child.state.pid = 0
         process = child.process
         if process.exitcode not in (EX_OK, EX_RECYCLE) and child.job_id not in child.sent_signal:
             logger.error(
@@ -250,7 +254,8 @@ class ProcessPool(SlotPool[Child]):
 
         If Celery records a failure or a retry, also sets the slot's stats entry and, for a failure, ``job.failure``.
         """
-        request, events = job.request, record_events(job.request)
+        request = job.request
+        events = record_events(job.request)
         is_terminated = child.job_id in child.sent_signal and child.exceeded_time_limit is None
         if not is_terminated and self._is_cancelled_in_redis(child):
             # Celery would fail or retry the job. Redis ends it instead of putting it back.
@@ -317,7 +322,8 @@ class ProcessPool(SlotPool[Child]):
             self._restart_delay = 0
         elif child.process.exitcode and not self.table.worker.stopping:
             delay = min(2 * self._restart_delay or MIN_RESTART_DELAY, MAX_RESTART_DELAY)
-            self._restart_delay, self._restart_at = delay, time.monotonic() + delay
+            self._restart_delay = delay
+            self._restart_at = time.monotonic() + delay
             logger.error(
                 "A child process exited during startup: %s. The next one starts in %s s. See the error above",
                 human_status(child.process.exitcode),
@@ -329,7 +335,8 @@ class ProcessPool(SlotPool[Child]):
 
     def on_job_lost(self, tag: DeliveryTag) -> None:
         """Ack or requeue the job of a dead child as its request has decided. Keep it if it has failed."""
-        child, store = self.slots[tag.slot], self.context.store
+        child = self.slots[tag.slot]
+        store = self.context.store
         job = child.job if child.job_id == tag.fetched_at_us else None
         store.classify_retry(tag)  # The child or the request may have published a retry.
         if job is not None and job.should_requeue:
@@ -359,7 +366,8 @@ class ProcessPool(SlotPool[Child]):
     def on_terminate(self) -> None:
         """End all children (cold shutdown). Their unacked jobs are requeued, and do not count as failed."""
         self.on_close()
-        children, self.slots = list(self.slots.values()), {}
+        children = list(self.slots.values())
+        self.slots = {}
         for child in children:
             if child.job_id not in child.sent_signal:  # A second signal would skip the exit hooks.
                 child.signal_job(child.state.job, TERM_SIGNAL)

@@ -105,7 +105,8 @@ class ProcessConsumer(TaskConsumer):
         if delivery.started_at is not None:
             self._completed += 1
             if self._completed == self._config.max_tasks or self._exceeds_memory_limit():
-                self.slot.state.should_stop, self.exit_code = True, EX_RECYCLE
+                self.slot.state.should_stop = True
+                self.exit_code = EX_RECYCLE
 
     def _exceeds_memory_limit(self) -> bool:
         """Return whether the child has used more memory than ``worker_max_memory_per_child``, and log it."""
@@ -209,7 +210,8 @@ class SlotWorker(Worker):
 
     def _run_slot(self) -> NoReturn:
         """Run the slot until it stops, and exit."""
-        config, app = self.config, self.config.app
+        config = self.config
+        app = self.config.app
         with ExitStack() as stack:
             if self._is_spawned:
                 stack.enter_context(override_app(app))
