@@ -300,16 +300,16 @@ def _open_bare_connection(server: Connection) -> AbstractConnection:
     """Open one redis-py connection as a Kombu channel would. A real channel would first open one of its own."""
     pool = EventBuffer().open_channel(server).pool
     options = {**get_bare_options(pool), **upstream.RESP2_OPTIONS}
-    raw: AbstractConnection = pool.connection_class(**options)
+    redis_connection: AbstractConnection = pool.connection_class(**options)
     # No CLIENT SETINFO. A full server has closed the socket by its second write, and its reason would be lost.
-    vars(raw).update(driver_info=None, lib_name=None, lib_version=None)
+    vars(redis_connection).update(driver_info=None, lib_name=None, lib_version=None)
     try:
-        raw.connect()
+        redis_connection.connect()
         # A server that is full or still loading, or that wants a password, says so only in a reply.
-        raw.send_command("PING")
-        raw.read_response()
+        redis_connection.send_command("PING")
+        redis_connection.read_response()
     except BaseException as error:
-        raw.disconnect()
+        redis_connection.disconnect()
         if "DB index is out of range" in str(error):  # Also from a cluster of Valkey 9.
             raise ImproperlyConfigured(
                 f"broker_url names database {options['db']}, which the server lacks. "
@@ -318,7 +318,7 @@ def _open_bare_connection(server: Connection) -> AbstractConnection:
         raise
     finally:
         close_sentinels(pool)
-    return raw
+    return redis_connection
 
 
 def get_bare_options(pool: Any) -> dict[str, Any]:

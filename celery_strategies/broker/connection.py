@@ -180,13 +180,13 @@ class RedisConnection:
 
     def _round_trip(self, commands: Sequence[Command]) -> list[Reply]:
         """Send commands, read all pending replies, and return the replies to these commands."""
-        raw = self._send(commands)
+        redis_connection = self._send(commands)
         replies = []
         is_demoted = False
         try:
             while self._pending_replies:
                 try:
-                    replies.append(self._read_reply(raw))
+                    replies.append(self._read_reply(redis_connection))
                 except ResponseError as error:
                     if self._pending_replies <= len(commands):
                         _name_wrong_key(error, commands[-self._pending_replies])
@@ -202,9 +202,9 @@ class RedisConnection:
             self.close()  # Reconnecting finds the new primary.
         return replies[-len(commands) :]
 
-    def _read_reply(self, raw: AbstractConnection) -> Reply:
+    def _read_reply(self, redis_connection: AbstractConnection) -> Reply:
         """Block until the next reply arrives, and return it."""
-        return raw.read_response()
+        return redis_connection.read_response()
 
     def _send(self, commands: Sequence[Command]) -> AbstractConnection:
         """Write commands to the socket, connecting first if necessary, and return the connection used."""

@@ -32,8 +32,9 @@ SENT_AT_PROPERTY = "sent_at"
 SENT_AT_HEADER = "fair_sent"
 #: The message property with the Unix time at which the delay of a debounced call, or of a back-off, ends.
 DUE_AT_PROPERTY = "due_at"
-#: The message property with a job's latest runs, and how many it has at most. See ``EarlierRuns``.
+#: The message property with a job's latest runs. See ``EarlierRuns``.
 EARLIER_RUNS_PROPERTY = "earlier_runs"
+#: How many runs that property has at most.
 MAX_RUNS = 10
 #: The message property with the id of a job's workflow. See ``publishing/workflows.py``.
 WORKFLOW_PROPERTY = "workflow_id"
@@ -145,9 +146,9 @@ MAX_TASK_NAME_BYTES = 200
 MAX_TENANT_NAME_BYTES = 512
 #: The most tenants that a usage report, or one interval of a queue's usage, has by name.
 MAX_USAGE_NAMES = 50
-#: Two fields of the hashes in which scripts count: the time of the first count, and the failures of the tenants
-#: beyond ``MAX_USAGE_NAMES``.
+#: In the hashes in which scripts count, the field with the time of the first count.
 COUNTED_AT_FIELD = f"{ID_SEPARATOR}at"
+#: In those hashes, the field with the failures of the tenants beyond ``MAX_USAGE_NAMES``.
 OTHER_TENANTS_FIELD = f"{ID_SEPARATOR}others"
 #: The defaults of ``Retention``. The age is in seconds.
 RETENTION_MAX_JOBS = 10_000

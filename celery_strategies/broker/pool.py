@@ -175,8 +175,8 @@ class StorePool:
             self._on_growth_failure(refusal)
             return
         with self._lock:
-            self._size = self._size + 1
-            self._opening = self._opening - 1
+            self._size += 1
+            self._opening -= 1
             had_timer, self._has_timer = self._has_timer, True
         self._idle.put(store)
         if not had_timer:

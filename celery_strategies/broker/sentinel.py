@@ -28,8 +28,9 @@ logger = logging.getLogger(__name__)
 
 #: A pause is renewed until the failover ends, so it also ends soon if the sidecar dies.
 PAUSE_MS = 2000
-#: Seconds for which writes are paused at most: while no replica has been promoted, and in all.
+#: Seconds for which writes are paused at most while no replica has been promoted.
 PROMOTION_TIMEOUT = 5
+#: Seconds for which writes are paused at most during a whole failover.
 FAILOVER_TIMEOUT = 30
 #: In seconds.
 SOCKET_TIMEOUT = 1

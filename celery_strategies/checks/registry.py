@@ -28,10 +28,27 @@ CheckT = TypeVar("CheckT", bound=Check)
 
 CHECKS: dict[Check, Scope] = {}
 #: These findings stay until someone changes the configuration. They explain no sudden outage.
-ADVICE: frozenset[Kind] = frozenset((
-    "compatibility", "connections", "consumer class", "custom strategy", "event loop", "eviction", "fair share",
-    "limits", "long tasks", "order", "persistence", "polling", "queue expiry", "server", "signals", "tasks", "versions",
-))  # fmt: skip
+ADVICE: frozenset[Kind] = frozenset(
+    (
+        "compatibility",
+        "connections",
+        "consumer class",
+        "custom strategy",
+        "event loop",
+        "eviction",
+        "fair share",
+        "limits",
+        "long tasks",
+        "order",
+        "persistence",
+        "polling",
+        "queue expiry",
+        "server",
+        "signals",
+        "tasks",
+        "versions",
+    )
+)
 
 
 @dataclass(frozen=True)

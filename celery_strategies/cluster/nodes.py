@@ -240,11 +240,13 @@ class Cluster:
         if not ranges:  # As after `redis-cli --cluster del-node`.
             raise exceptions.ConnectionError(f"{node} is not part of a cluster")
         shards: list[Shard | None] = [None] * REDIS_CLUSTER_HASH_SLOTS
-        for first, last, *members in ranges:
+        for first_slot, last_slot, *members in ranges:
             primary, *replicas = (
                 self._resolve(bytes_to_str(host), port, node) for host, port, *_ in members
             )
-            shards[first : last + 1] = [Shard(primary, tuple(replicas))] * (last + 1 - first)
+            shards[first_slot : last_slot + 1] = [Shard(primary, tuple(replicas))] * (
+                last_slot + 1 - first_slot
+            )
         return shards
 
     def _resolve(self, host: str | None, port: int, sender: Address) -> Address:

@@ -56,7 +56,7 @@ def place_in_partition(
             raise error
         # The limits of jobs that were left behind have moved on with their queues. They must apply here as well.
         if all(
-            partition in partition_map.get_partitions(queue.name) for queue in _get_lists(queues)
+            partition in partition_map.get_partitions(listed.name) for listed in _get_lists(queues)
         ):
             limit_errors = describe_foreign_limits(app, settings.limits, partition_map, partition)
     options = get_confining_options(connection, partition)
@@ -133,7 +133,9 @@ def validate_placement(
             )
         logger.warning(
             "Draining queue %s in partition %s. Its new jobs go to %s, and need other workers",
-            *(queue.name, settings.partition, ", ".join(partitions)),
+            queue.name,
+            settings.partition,
+            ", ".join(partitions),
         )
 
 

@@ -59,9 +59,11 @@ def settle_cost(cost: float, limit: str | None = None) -> Awaitable[None]:
             )
         return DONE
     name = get_cost_limit_name(delivery.request.task, limit)
-    for each in delivery.limits:  # None matches if the job's key exempts it.
-        if each.cost is not None and (each.name == name or each.name.startswith(f"{name}[")):
-            delivery.real_costs[each.name] = float(cost)
+    for job_limit in delivery.limits:  # None matches if the job's key exempts it.
+        if job_limit.cost is not None and (
+            job_limit.name == name or job_limit.name.startswith(f"{name}[")
+        ):
+            delivery.real_costs[job_limit.name] = float(cost)
     if coroutines.event_loop.is_current():
         return Reply(asyncio.get_running_loop().run_in_executor(None, _send, delivery))
     _send(delivery)

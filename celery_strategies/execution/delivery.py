@@ -144,8 +144,9 @@ class TaskDelivery(Delivery):
         """Also let the features read the message."""
         if outcome := super().open():
             return outcome
-        #: The values of ``settle_cost`` by the name of the limit, and a lock that keeps its calls to Redis in order.
+        #: The values of ``settle_cost``, by the name of the limit.
         self.real_costs = dict[str, float]()
+        #: Keeps the calls of ``settle_cost`` to Redis in order.
         self.costs_lock = threading.Lock()
         features.on_open(self)
         return None

@@ -179,31 +179,31 @@ def find_task_names(payload: object) -> Iterator[str]:
 
 
 def report_failure(
-    app: Celery, failure: PendingReport, event_dispatcher: EventDispatcher | None
+    app: Celery, report: PendingReport, event_dispatcher: EventDispatcher | None
 ) -> Disposal:
     """Tell a job's callers that it has failed, and return what becomes of the record.
 
     Raises:
         Exception: Whatever the result backend raises, or the broker when an errback is published.
     """
-    if (verified := read_request(app, failure.message)) is None:
+    if (verified := read_request(app, report.message)) is None:
         return Disposal.KEEP
     message, request = verified
     task = app.tasks.get(request.task)
-    is_sensitive = task is not None and failure.started and not should_keep_failed(task, message)
+    is_sensitive = task is not None and report.started and not should_keep_failed(task, message)
     disposal = Disposal.DELETE_ARGUMENTS if is_sensitive else Disposal.KEEP
     backend: Any = (task or app).backend
     state = backend.get_state(request.id) if stores_results(backend) else states.PENDING
     owner = (
-        _find_result_owner(backend, request.id, failure) if state in states.READY_STATES else None
+        _find_result_owner(backend, request.id, report) if state in states.READY_STATES else None
     )
     if owner == "earlier job":
         state = states.PENDING
     # After an earlier attempt, a stored failure may be that attempt's own, with the errbacks still missing.
     # After an operator's retry, it may be that of the job's previous run.
-    is_first_report = failure.attempt == 1 and not request.properties.get(OPERATOR_RETRIES_PROPERTY)
+    is_first_report = report.attempt == 1 and not request.properties.get(OPERATOR_RETRIES_PROPERTY)
     if (
-        failure.cause is FailureCause.WORKER_LOST
+        report.cause is FailureCause.WORKER_LOST
         and (is_first_report or state != states.FAILURE)
         and state in states.READY_STATES
     ):
@@ -214,17 +214,17 @@ def report_failure(
         return Disposal.DELETE if state == states.SUCCESS and owner == "this job" else disposal
     has_dependents = request.errbacks or request.chord or request.chain
     if (
-        failure.cause is FailureCause.NOT_REGISTERED
+        report.cause is FailureCause.NOT_REGISTERED
         and state == states.FAILURE
         and not has_dependents
     ):
         return Disposal.KEEP  # Celery has stored this failure itself, but it tells no other task.
 
-    error = _build_exception(failure, request.task)
+    error = _build_exception(report, request.task)
     store_result = not task or not request.ignore_result or task.store_errors_even_if_ignored
     backend.mark_as_failure(request.id, error, request=request, store_result=store_result)
     # For an unknown or invalid message, Celery has already sent task_unknown or task_rejected instead.
-    if task and failure.cause in (FailureCause.WORKER_LOST, FailureCause.ERROR):
+    if task and report.cause in (FailureCause.WORKER_LOST, FailureCause.ERROR):
         info = capture_exception(error)
         signals.task_failure.send(
             sender=task,
@@ -243,7 +243,7 @@ def report_failure(
 
 
 def _find_result_owner(
-    backend: Any, task_id: str, failure: PendingReport
+    backend: Any, task_id: str, report: PendingReport
 ) -> Literal["this job", "earlier job"] | None:
     """Return whose result is stored, since a task id may be reused. Return None if its time does not show that."""
     done_at = maybe_iso8601(backend.get_task_meta(task_id).get("date_done"))
@@ -253,23 +253,23 @@ def _find_result_owner(
     if done_at.tzinfo is None:
         # Celery's own backends mean UTC, but a database may have converted it.
         done_at = done_at.replace(tzinfo=timezone.utc)
-        tolerance = tolerance + ZONE_TOLERANCE
-    if done_at.timestamp() >= failure.fetched_at:
+        tolerance += ZONE_TOLERANCE
+    if done_at.timestamp() >= report.fetched_at:
         return "this job"
-    return "earlier job" if done_at.timestamp() < failure.fetched_at - tolerance else None
+    return "earlier job" if done_at.timestamp() < report.fetched_at - tolerance else None
 
 
-def _build_exception(failure: PendingReport, task_name: str) -> Exception:
+def _build_exception(report: PendingReport, task_name: str) -> Exception:
     """Return the exception that the job's result and errbacks get."""
-    match failure.cause:
+    match report.cause:
         case FailureCause.WORKER_LOST:
-            return WorkerLostError(failure.reason)
+            return WorkerLostError(report.reason)
         case FailureCause.NOT_REGISTERED:
             return NotRegistered(task_name)
         case FailureCause.INVALID:
-            return InvalidTaskError(failure.reason)
+            return InvalidTaskError(report.reason)
         case _:
-            return StrategiesError(failure.reason)
+            return StrategiesError(report.reason)
 
 
 def read_request(app: Celery, raw_message: bytes) -> tuple[Message, Any] | None:

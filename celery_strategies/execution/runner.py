@@ -88,8 +88,9 @@ logger = get_logger(__name__)
 
 #: Seconds between two calls of ``Slot.check_while_idle``.
 MAX_IDLE_WAIT = 10
-#: Seconds after which a job for stock workers returns to its queue, and between two such returns of one process.
+#: Seconds after which a job for stock workers returns to its queue.
 STOCK_OFFER_DELAY = 1
+#: Seconds between two such returns of one process.
 STOCK_OFFER_INTERVAL = 0.01
 
 #: What Celery calls a task's strategy: the function that turns a message into a request and submits it.
@@ -142,8 +143,8 @@ class TaskConsumer(StrategyConsumerMixin):
 
     def _process_delivery(self, delivery: TaskDelivery) -> None:
         """Pass a job to Celery's task handler. If that raises, keep the job: its outcome may not be recorded."""
-        self.delivery = delivery
         token = held_delivery.set(delivery)
+        self.delivery = delivery
         delivery.message.accept = self.runner.accept_content
         try:
             self.runner.handle_message(delivery.message)

@@ -38,8 +38,9 @@ logger = get_logger(__name__)
 
 T = TypeVar("T")
 
-#: The delay between two attempts grows by the first value, up to the second. In seconds.
+#: Seconds by which the delay between two attempts grows.
 DELAY_STEP = 0.1
+#: The longest such delay, in seconds.
 MAX_DELAY = 1.0
 FULL_REMEDY = (
     ". To make room, run `celery strategies jobs cancel` with --tenant or --queue. "

@@ -198,8 +198,8 @@ class StrategiesSender:
             add_errback_headers(embed, spec.mark_inherited(resolved))
             if headers.pop(spec.name_header, None) is not None:
                 # The raw values may be invalid, or not serializable. The valid ones are in `resolved`.
-                for raw in filter(None, (spec.weight_header, spec.concurrency_header)):
-                    headers.pop(raw, None)
+                for header in filter(None, (spec.weight_header, spec.concurrency_header)):
+                    headers.pop(header, None)
             headers = {**resolved, **headers}
             # Each partition of a cluster would allow the whole number. A percentage adds up correctly.
             if resolved and isinstance(headers.get(spec.concurrency_header or ""), int):

@@ -43,11 +43,7 @@ class KeysetPaginator:
         # The columns of values() or values_list(). Without any, a row has all of the model's.
         columns = queryset._fields or [field.attname for field in meta.concrete_fields]
         self._column = next(
-            (
-                numbered_column
-                for numbered_column in enumerate(columns)
-                if numbered_column[1] in names
-            ),
+            ((index, column) for index, column in enumerate(columns) if column in names),
             None,
         )
         problems = {

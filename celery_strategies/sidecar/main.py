@@ -212,7 +212,10 @@ class Sidecar:
             self._next_starvation_log[queue] = now + STARVATION_LOG_INTERVAL
             logger.warning(
                 "Queue %s is starving: no job has started for %d s, because the priority strategy serves %s first. %s",
-                *(queue, seconds, ", ".join(preferred), STARVATION_REMEDY.format(queue=queue)),
+                queue,
+                seconds,
+                ", ".join(preferred),
+                STARVATION_REMEDY.format(queue=queue),
             )
 
     def _advance_operation(self) -> None:

@@ -165,8 +165,8 @@ class FairQueue(Generic[Job]):
             max(tenant.finish_time, earliest - self._get_span(CREDIT_JOBS)) + stride
         )
         tenant.last_turn = tenant.finish_time - stride - remainder
-        tenant.running = tenant.running + 1
-        self.running = self.running + 1
+        tenant.running += 1
+        self.running += 1
         job = tenant.jobs.popleft()
         if not tenant.jobs:
             self._virtual_time += self._get_span(1 / VISITS_PER_TURN)
@@ -177,8 +177,8 @@ class FairQueue(Generic[Job]):
         """End a job that has run for *run_time* seconds."""
         tenant = self._tenants[start.tenant]
         run_time = max(0.001, run_time)
-        tenant.running = tenant.running - 1
-        self.running = self.running - 1
+        tenant.running -= 1
+        self.running -= 1
         if start.is_exempt:
             self._has_exempt_job = False
         if self._by_time:

@@ -226,7 +226,7 @@ def compare_disciplines(
     def build_row(name: str, tenants: Iterable[str]) -> ReplayRow:
         own = [number for tenant in tenants for number in numbers[tenant]]
         share = sum(jobs[number].run_time for number in own) / all_run_time
-        summaries = {kind: Waits.summarize(waits[kind][index] for index in own) for kind in waits}
+        summaries = {kind: Waits.summarize(waits[kind][number] for number in own) for kind in waits}
         recorded = {number: wait for number in own if (wait := jobs[number].wait) is not None}
         comparable = {}
         if recorded:

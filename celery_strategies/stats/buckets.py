@@ -116,7 +116,7 @@ class Bucket:
     def _add_scores(self, report: UsageByTenant) -> None:
         """Add a report to the scores. If too many result, all are reduced by the highest that is dropped."""
         # A bucket that has ended has no scores, but may still get a late report.
-        scores = self.scores or {name: usage.slot_seconds for name, usage in self.tenants.items()}
+        scores = self.scores or {name: tenant.slot_seconds for name, tenant in self.tenants.items()}
         for name, usage in report.tenants.items():
             scores[name or ""] = scores.get(name or "", 0) + usage.slot_seconds
         ranked = sorted(scores.items(), key=lambda item: -item[1])

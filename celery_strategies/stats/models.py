@@ -19,8 +19,9 @@ from celery_strategies.utils import encode_prefix
 F = TypeVar("F", bound="Figures")
 K = TypeVar("K")
 
-#: The period of a snapshot's usage unless the caller chooses another, and the longest period, in seconds.
+#: The period of a snapshot's usage unless the caller chooses another, in seconds.
 DEFAULT_PERIOD = 300
+#: The longest period, in seconds.
 MAX_PERIOD = 86_400
 #: The name under which past intervals sum the tasks that they do not keep.
 OTHER_TASKS = "(others)"

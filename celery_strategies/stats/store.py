@@ -56,7 +56,7 @@ def get_usage(
         ("HMGET", key, "version", "totals"),
         ("MGET", *(_get_bucket_key(store, queue, resolution, start) for start in starts)),
         ("GET", log_key),
-        *(("HGETALL", key) for key in store.keys.stats(queue)),
+        *(("HGETALL", stats_key) for stats_key in store.keys.stats(queue)),
         ("STRLEN", log_key),
         ("HGET", key, "version"),
     ]
@@ -76,14 +76,14 @@ def get_usage(
     others = Usage.add_up([totals.others])
     if counted.end:
         totals.add(counted)
-    first = math.inf if totals.created_at is None else min(now, totals.created_at)
+    recorded_since = math.inf if totals.created_at is None else min(now, totals.created_at)
     intervals = []
     for start, value in zip(starts, values, strict=True):
-        if (end := start + resolution.interval) > first:
+        if (end := start + resolution.interval) > recorded_since:
             bucket = _decode(queue, Bucket.decode, value)
             for report in (*reports, counted):
                 bucket.add_part(report, start, end)
-            intervals.append(bucket.get_usage(max(start, first), min(now, end)))
+            intervals.append(bucket.get_usage(max(start, recorded_since), min(now, end)))
     tenants = totals.get_usage(0, 0).tenants
     return UsageCounters(totals.total, tenants, others, totals.tasks), intervals
 
@@ -146,7 +146,7 @@ def compact_log(store: Store, queue: str) -> Iterator[None]:
         for start in resolution.list_starts(0, now)
         if any(start <= last and first < start + resolution.interval for first, last in periods)
     ]
-    keys = [_get_bucket_key(store, queue, *bucket_id) for bucket_id in changed]
+    keys = [_get_bucket_key(store, queue, resolution, start) for resolution, start in changed]
     values = store.connection.execute("MGET", *keys)
     buckets = list[Argument]()
     for (resolution, start), value in zip(changed, values, strict=True):

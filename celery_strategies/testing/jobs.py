@@ -56,9 +56,9 @@ class Attempt:
     error: BaseException | None = None
 
 
-def read_job(raw: bytes, queue: str, channel: Any, settings: Settings) -> Attempt:
+def read_job(raw_message: bytes, queue: str, channel: Any, settings: Settings) -> Attempt:
     """Decode a stored message, including its body, with a channel of the app's connection."""
-    envelope = decode_envelope(raw)
+    envelope = decode_envelope(raw_message)
     body = Message(envelope, channel=channel).decode()
     if isinstance(body, dict):  # Task protocol 1 keeps all fields in the body.
         envelope["headers"] = {**(envelope["headers"] or {}), **body}

@@ -235,7 +235,9 @@ class Worker:
         """Let a slot fetch until a job has started, and return False if none can."""
         __tracebackhide__ = True
         while True:
-            was_stale, self._is_stale, self._fetched = self._is_stale, False, None
+            was_stale = self._is_stale
+            self._is_stale = False
+            self._fetched = None
             if was_stale:
                 self._catch_up()
             has_ack = self._worker.slots[slot].slot.pending_ack is not None

@@ -27,8 +27,9 @@ if TYPE_CHECKING:  # Task modules import this one: see worker/selection.py.
 REPORTS_REJECT = HANDLES_EXIT = VERSION >= (5, 7)
 #: For how many seconds a worker remembers a revoked id.
 REVOKE_EXPIRES: float = state.REVOKE_EXPIRES
-#: The attributes of a task with its function before ``autoretry_for`` has wrapped it, and with its tracer.
+#: The attribute of a task with its function before ``autoretry_for`` has wrapped it.
 ORIGINAL_RUN = "_orig_run"
+#: The attribute of a task with its tracer.
 TRACER = "__trace__"
 #: Kombu's registry, which the stubs lack.
 _serializers: Any = vars(serialization)["registry"]

@@ -18,8 +18,9 @@ from celery_strategies.settings import Settings
 
 logger = get_logger(__name__)
 
-#: Seconds without a message after one that nobody has received, and after an error.
+#: Seconds without a message after one that nobody has received.
 IDLE_DELAY = 1
+#: Seconds without a message after an error.
 ERROR_DELAY = 600
 #: The values in a message. Times are in seconds.
 COLUMNS = ("submit_s", "tenant", "queue", "run_s", "wait_s", "weight")

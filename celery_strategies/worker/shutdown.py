@@ -32,8 +32,9 @@ from celery_strategies.worker.control import REVOKE_COMMANDS
 
 logger = get_logger(__name__)
 
-#: Seconds between two checks whether the worker has stopped, and between two attempts to connect.
+#: Seconds between two checks whether the worker has stopped.
 POLL_INTERVAL = 0.2
+#: Seconds between two attempts to connect.
 RETRY_DELAY = 1
 
 

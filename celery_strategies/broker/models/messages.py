@@ -23,15 +23,15 @@ Envelope: TypeAlias = dict[str, Any]
 _DECODER = json.JSONDecoder()
 
 
-def decode_envelope(raw: bytes) -> Any:
+def decode_envelope(raw_message: bytes) -> Any:
     """Decode a stored message as Kombu does, which restores UUIDs, dates and other typed values in its headers.
 
     Raises:
         Exception: ValueError for invalid JSON, or whatever the decoder of a typed value raises.
     """
-    text = raw.decode(errors="surrogatepass")
+    text = raw_message.decode(errors="surrogatepass")
     if '"__type__"' in text:  # Kombu's decoder takes twice as long, and few messages need it.
-        return kombu_json.loads(raw)
+        return kombu_json.loads(raw_message)
     if text[:1] == "{":  # json.loads() would also search for whitespace at both ends.
         envelope, end = _DECODER.raw_decode(text)
         if end == len(text):

@@ -81,10 +81,10 @@ def _get_stored_size(message: bytes) -> int:
     return len(message) + (int(omitted[1]) if omitted else 0)
 
 
-def parse_envelope(raw: bytes) -> Envelope:
+def parse_envelope(raw_message: bytes) -> Envelope:
     """Decode a stored message, but not its body. Return an empty envelope if it is not a JSON object."""
     try:
-        envelope = decode_envelope(raw)
+        envelope = decode_envelope(raw_message)
     except Exception:  # A typed value may be invalid in any way.
         return {}
     return envelope if isinstance(envelope, dict) else {}
@@ -108,7 +108,11 @@ class ListCursor:
         # Equal messages are possible, so prefer the position where the last one was.
         if 0 < expected <= len(batch) and batch[expected - 1] == self._last:
             return expected
-        unknown = (index for index, raw in enumerate(batch) if hash(raw) not in self._hashes)
+        unknown = (
+            index
+            for index, raw_message in enumerate(batch)
+            if hash(raw_message) not in self._hashes
+        )
         return next(unknown, len(batch))
 
     def count_returned(self, unread: Sequence[bytes]) -> int:
@@ -116,7 +120,9 @@ class ListCursor:
 
         Such a job is unknown, so the known messages behind it are read a second time.
         """
-        known = [index for index, raw in enumerate(unread) if hash(raw) in self._hashes]
+        known = [
+            index for index, raw_message in enumerate(unread) if hash(raw_message) in self._hashes
+        ]
         if not known or known[0] == 0:
             return 0
         return known[-1] + 1
@@ -127,10 +133,10 @@ class ListCursor:
         self._hashes.update(map(hash, batch))
         self._last = batch[-1] if batch else b""
 
-    def note_removed(self, raw: bytes) -> None:
+    def note_removed(self, raw_message: bytes) -> None:
         """Take into account that a message which was read has left the list."""
         self.position = max(0, self.position - 1)
-        self._hashes.discard(hash(raw))
+        self._hashes.discard(hash(raw_message))
 
 
 class MessageReader:
@@ -202,7 +208,12 @@ class MessageReader:
                 "LRANGE", job.job_list.key, -job.jobs_ahead - 1, -job.jobs_ahead - 1
             )
         return next(
-            (raw for raw in found if StoredJob(raw, None).fingerprint == job.fingerprint), None
+            (
+                raw_message
+                for raw_message in found
+                if StoredJob(raw_message, None).fingerprint == job.fingerprint
+            ),
+            None,
         )
 
     def scan_references(self, prefix: str) -> Iterator[list[bytes]]:
@@ -241,7 +252,7 @@ class MessageReader:
             if flat[-1] == last[1]:
                 return
             start = f"({flat[-1].decode()}"
-            count = count + len(positions)
+            count += len(positions)
 
     def _iter_kombu_list(self, queue: str, job_list: JobList) -> Iterator[list[StoredJob]]:
         """Yield the messages of one of Kombu's lists, up to as many as the list had when it was measured."""
@@ -261,7 +272,10 @@ class MessageReader:
             cursor.advance(batch, offset)
             if new := batch[known : known + remaining]:
                 positions = enumerate(new, offset + known)
-                yield [StoredJob(raw, queue, None, job_list, ahead) for ahead, raw in positions]
+                yield [
+                    StoredJob(raw_message, queue, None, job_list, ahead)
+                    for ahead, raw_message in positions
+                ]
             if len(batch) < size:
                 return
             remaining -= len(new)
@@ -301,11 +315,14 @@ class MessageReader:
 
     def _iter_members(self, key: str, prefix: bytes, last: bytes | None) -> Iterator[bytes]:
         """Yield what follows a prefix in the members of a sorted set, in the order of :meth:`iter_set`."""
-        command = "ZREVRANGEBYLEX"
-        start = b"(%s\xff" % prefix
-        end = b"[" + prefix
-        if last is not None:
-            command, start, end = "ZRANGEBYLEX", end, end + last
+        if last is None:
+            command = "ZREVRANGEBYLEX"
+            start = b"(%s\xff" % prefix
+            end = b"[" + prefix
+        else:
+            command = "ZRANGEBYLEX"
+            start = b"[" + prefix
+            end = start + last
         while page := self._execute(command, key, start, end, "LIMIT", 0, PAGE_SIZE):
             yield from (member.removeprefix(prefix) for member in page)
             start = b"(" + page[-1]

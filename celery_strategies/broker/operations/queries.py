@@ -295,7 +295,7 @@ def get_bound_queues(store: Store) -> set[str]:
 
 def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -> StoredQueue:
     """Return the state of a queue, apart from its subqueues and limits. *priorities* are those of Kombu's lists."""
-    scheduled, due, first, failed_jobs, history, cancelled, expired, evictable = execute_batched(
+    scheduled, due, earliest, failed_jobs, history, cancelled, expired, evictable = execute_batched(
         store,
         [
             ("ZCARD", store.keys.scheduled(queue)),
@@ -316,7 +316,7 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -
         kombu_lists=get_kombu_lists(store, queue, priorities),
         scheduled=scheduled,
         due=due,
-        first_due=parse_member(first[0])[0] if due and first else None,
+        first_due=parse_member(earliest[0])[0] if due and earliest else None,
         failed_jobs=failed_jobs,
         history=history,
         cancelled=cancelled,
@@ -421,7 +421,7 @@ def sample_tenants(
     replies = execute_batched(store, [("ZCOUNT", *score_range) for score_range in ranges.values()])
     counts = +Counter(dict(zip(ranges, replies, strict=True)))
     share = math.ceil((size or SAMPLE_SIZE) / max(1, len(counts))) + extra
-    commands = [("ZRANGEBYSCORE", *ranges[priority], "LIMIT", 0, share) for priority in counts]
+    commands = [("ZRANGEBYSCORE", *ranges[part], "LIMIT", 0, share) for part in counts]
     members = (member for reply in execute_batched(store, commands) for member in reply)
     return {SubqueueId.parse(member.decode(errors="replace")).tenant for member in members}, counts
 

@@ -272,9 +272,16 @@ class ReservationOperations(BaseStore):
         traceback: str = "",
     ) -> bool:
         """End a reservation, keep its message as failed, and log the reason."""
-        text, trace = (text.encode(errors="backslashreplace") for text in (reason, traceback))
+        encoded_reason = reason.encode(errors="backslashreplace")
+        encoded_traceback = traceback.encode(errors="backslashreplace")
         reply = self.run_script(
-            "fail_job", tag.encode(), text, cause.value, int(started), None, trace
+            "fail_job",
+            tag.encode(),
+            encoded_reason,
+            cause.value,
+            int(started),
+            None,
+            encoded_traceback,
         )
         _log_failed_job(reply)
         return bool(reply)
@@ -358,5 +365,6 @@ def _log_failed_job(reply: int | list[bytes]) -> None:
         queue, reason = (part.decode(errors="replace") for part in reply)
         logger.error(
             "A job of queue %s was kept as failed: %s. See `celery strategies jobs list --state failed`",
-            *(queue, reason),
+            queue,
+            reason,
         )

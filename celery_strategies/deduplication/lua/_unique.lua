@@ -74,7 +74,8 @@ end
 
 -- Record that the job of a key waits in a queue, and restart the key's time to live, which begins after `delay_ms`.
 function unique.set_queued(key, queue, delay_ms)
-  local hash, ttl_ms = keys.unique(key), TTL_MS + math.ceil(delay_ms or 0)
+  local hash = keys.unique(key)
+  local ttl_ms = TTL_MS + math.ceil(delay_ms or 0)
   local previous, due_at = unpack(call('HMGET', hash, 'queue', 'due_at'))
   if previous and previous ~= queue then
     call('ZREM', keys.unique_keys(previous), key)
@@ -121,7 +122,8 @@ end
 -- Make a debounced job stand for a later call, by giving it that call's message.
 function unique.merge(job, message)
   jobs.set_message(job, message)
-  job.merged, job.properties = true, nil
+  job.merged = true
+  job.properties = nil
   jobs.save(job)
 end
 
@@ -197,12 +199,14 @@ end
 
 -- Schedule a debounced call as a job of its own, which holds the key of `claim` and has the task id `task_id`.
 function unique.schedule_call(queue, priority, message, claim, task_id)
-  local messages, options = require('messages'), require('queues').get_options(queue) or {}
+  local messages = require('messages')
+  local options = require('queues').get_options(queue) or {}
   local envelope = messages.decode(message)
   local is_merged = envelope[constants.UNIQUE_FIELD] ~= claim or nil
   envelope[constants.UNIQUE_FIELD] = claim
   local job = jobs.create(queue, priority, message, envelope, task_id)
-  job.subqueue, job.unsorted = messages.read_headers(envelope, options), not options.tenant_header or nil
+  job.subqueue = messages.read_headers(envelope, options)
+  job.unsorted = not options.tenant_header or nil
   job.merged = is_merged
   unique.reschedule(job)
 end

@@ -12,8 +12,11 @@ local revokes = require('revokes')
 local stats = require('stats')
 local unique = require('unique')
 
-local request, message = cjson.decode(ARGV[2]), ARGV[3]
-local key, queue, hash = request.key, request.queue, keys.unique(request.key)
+local request = cjson.decode(ARGV[2])
+local message = ARGV[3]
+local key = request.key
+local queue = request.queue
+local hash = keys.unique(request.key)
 
 local refusal = layout.refuse_unknown(redis.call('MGET', keys.layout)[1])
 if refusal then
@@ -28,40 +31,40 @@ local CLOCK_TOLERANCE_MS = 60000
 local MAX_LISTED_MS = 3600000
 
 local FIELDS = { 'token', 'id', 'queue', 'ref', 'list', 'listed_at', 'expires_at', 'deadline', 'awaits_result' }
-local token, id, holder_queue, ref, list, listed_at, expires_at, deadline, awaits_result =
-  unpack(call('HMGET', hash, unpack(FIELDS)))
-local is_reserved, holder = token and unique.is_reserved(key, holder_queue), ref and jobs.get(ref)
+local claim = commands.read_fields(hash, FIELDS)
+local is_reserved = claim.token and unique.is_reserved(key, claim.queue)
+local holder = claim.ref and jobs.get(claim.ref)
 
 -- Return whether the holder has left Kombu's list: the list is empty, or its next message is much younger. If that
 -- message does not show its age, the holder is presumed to have left after some time.
 local function has_left_list()
-  local next_message = commands.call_list('LINDEX', list, -1)
+  local next_message = commands.call_list('LINDEX', claim.list, -1)
   local sent_at = next_message and tonumber(messages.decode(next_message).properties[constants.SENT_AT_PROPERTY])
   if sent_at then
-    return 1000 * sent_at > listed_at + CLOCK_TOLERANCE_MS
+    return 1000 * sent_at > claim.listed_at + CLOCK_TOLERANCE_MS
   end
-  return not next_message or clock.now_ms > listed_at + MAX_LISTED_MS
+  return not next_message or clock.now_ms > claim.listed_at + MAX_LISTED_MS
 end
 
 -- Return whether the holder is revoked, or its record was deleted from outside.
 local function is_void()
-  if ref then
+  if claim.ref then
     return not holder or holder.cancelled
   end
-  return revokes.is_pending(holder_queue, id, ((listed_at or 0) - CLOCK_TOLERANCE_MS) / 1000)
+  return revokes.is_pending(claim.queue, claim.id, ((claim.listed_at or 0) - CLOCK_TOLERANCE_MS) / 1000)
 end
 
 -- Return whether a job holds the key that is not revoked, and is running or still going to run.
 local function is_held()
-  if not token or is_void() then
+  if not claim.token or is_void() then
     return false
   elseif is_reserved then
-    return token ~= request.finished_token
+    return claim.token ~= request.finished_token
   end
   -- A call is not dropped for a job with less than half as much time left. Equal `expires` options still match.
   local needed_ms = request.mode == 'start' and ((request.expires_at or math.huge) - request.now_ms) / 2 or 0
-  local expires_early = (tonumber(expires_at) or math.huge) - request.now_ms < math.max(0, needed_ms)
-  return not (expires_early or list and has_left_list())
+  local expires_early = (tonumber(claim.expires_at) or math.huge) - request.now_ms < math.max(0, needed_ms)
+  return not (expires_early or claim.list and has_left_list())
 end
 
 -- Return the token of the running job that has published this retry, or nil.
@@ -75,9 +78,9 @@ end
 
 -- Make the debounced job that holds the key stand for this call, and wait again.
 local function merge_call()
-  local due_at = math.min(request.now_ms + request.delay_ms, tonumber(deadline) or math.huge)
+  local due_at = math.min(request.now_ms + request.delay_ms, tonumber(claim.deadline) or math.huge)
   call('HSET', hash, 'due_at', due_at)
-  generations.add_job(key, token, request.delay_ms)
+  generations.add_job(key, claim.token, request.delay_ms)
   if is_reserved then
     call('HSET', hash, 'pending', message)
     return
@@ -102,13 +105,13 @@ local function should_take_key(is_taken)
     return false -- Only a call takes a debounce key, and its message is scheduled.
   elseif request.kind == 'retry' then
     -- A job that holds its key until it ends passes the key on to its own retry.
-    return request.mode == 'end' and id == request.id
+    return request.mode == 'end' and claim.id == request.id
   end
   return not is_taken
 end
 
-if token == request.token then
-  return { id, '' }
+if claim.token == request.token then
+  return { claim.id, '' }
 end
 local is_taken = is_held()
 if is_taken and request.kind == 'call' then
@@ -117,7 +120,7 @@ if is_taken and request.kind == 'call' then
     merge_call()
   end
   stats.count(queue, 'merged', request.task)
-  return { id, is_reserved and awaits_result and token or '' }
+  return { claim.id, is_reserved and claim.awaits_result and claim.token or '' }
 end
 
 if request.mode == 'debounce' then

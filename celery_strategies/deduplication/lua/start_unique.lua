@@ -9,7 +9,8 @@ local reservations = require('reservations')
 local settlement = require('settlement')
 local unique = require('unique')
 
-local reservation, now_ms = reservations.find(ARGV[2]), tonumber(ARGV[3])
+local reservation = reservations.find(ARGV[2])
+local now_ms = tonumber(ARGV[3])
 local job = reservation and reservations.get_job(reservation)
 if not job then
   return reservation and 1 or 0

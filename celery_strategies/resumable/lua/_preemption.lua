@@ -56,8 +56,10 @@ end
 -- Make a job its queue's candidate, unless that has a lower priority, or belongs to another tenant with a higher load.
 -- Returns the id of the candidate's worker in those cases, else nil.
 local function find_better_candidate(reservation)
-  local key, tenant = keys.yield_candidate(reservation.queue), ids.parse_subqueue(reservation.subqueue)
-  local priority, worker_id = tonumber(reservation.priority), reservations.parse_tag(reservation.tag)
+  local key = keys.yield_candidate(reservation.queue)
+  local tenant = ids.parse_subqueue(reservation.subqueue)
+  local priority = tonumber(reservation.priority)
+  local worker_id = reservations.parse_tag(reservation.tag)
   local weight = fair_share.get_weight(reservation.queue, priority, tenant, reservation.weight)
   local own = { worker_id = worker_id, tenant = tenant, priority = priority, weight = weight }
   local other = read_record(key, CANDIDATE_MS) or own
@@ -79,33 +81,37 @@ end
 -- Return whether a waiting job's tenant already holds as many slots for its weight as a reserved job's tenant, in all
 -- of the worker's queues together. With `equal_may_go`, it must hold more. `turn` comes from dequeue.peek().
 local function holds_as_much(turn, reservation, selection, equal_may_go)
-  local tenant, own, other = ids.parse_subqueue(reservation.subqueue), 0, 0
+  local tenant = ids.parse_subqueue(reservation.subqueue)
+  local own = 0
+  local other = 0
   if turn == true or turn.tenant == tenant then
     return false
   end
-  for _, each in ipairs(selection) do
-    own = own + running.count(ids.tenant_limit(each.queue, tenant))
-    other = other + running.count(ids.tenant_limit(each.queue, turn.tenant))
+  for _, selected in ipairs(selection) do
+    own = own + running.count(ids.tenant_limit(selected.queue, tenant))
+    other = other + running.count(ids.tenant_limit(selected.queue, turn.tenant))
   end
   local weight = fair_share.get_weight(reservation.queue, reservation.priority, tenant, reservation.weight)
-  own, other = math.max(1, own) / weight, other / turn.weight
+  own = math.max(1, own) / weight
+  other = other / turn.weight
   return fair_share.is_passed_over(other, own) and not (equal_may_go and fair_share.is_passed_over(own, other))
 end
 
 -- Return the queues with a job that may run, and that goes before a reserved job by the strategy or by its priority.
 -- Returns nil if the slot could thus go to a tenant that holds as much.
 local function find_urgent_queues(reservation, selection, standby)
-  local outranks, found = selection.deciding_fact == 'rank', {}
+  local outranks = selection.deciding_fact == 'rank'
+  local found = {}
   local own_count = selection.deciding_fact == 'busy' and running.count_queue(reservation.queue)
-  for _, each in ipairs(selection) do
-    local queue = each.queue
+  for _, selected in ipairs(selection) do
+    local queue = selected.queue
     outranks = outranks and queue ~= reservation.queue
     local count = own_count and queue ~= reservation.queue and running.count_queue(queue)
     if count and count >= own_count then
-      count = require('least_busy').discount(count, queue, each.priorities, reservation, constants.YIELD_GAP_MS)
+      count = require('least_busy').discount(count, queue, selected.priorities, reservation, constants.YIELD_GAP_MS)
     end
     local goes_first = outranks or count and count < own_count
-    for priority in (standby[queue] and '' or each.priorities):gmatch('%d') do
+    for priority in (standby[queue] and '' or selected.priorities):gmatch('%d') do
       local is_urgent = goes_before(reservation, queue, priority, goes_first, selection.across_queues)
       local turn = is_urgent and dequeue.peek(reservation, queue, priority)
       -- A less busy queue gets the slot only if the job yields for it, and only until it is as busy.

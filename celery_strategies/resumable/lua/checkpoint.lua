@@ -9,13 +9,18 @@ local jobs = require('jobs')
 local queues = require('queues')
 local reservations = require('reservations')
 
-local tag, number, task_id, properties, time_slice_ms = ARGV[2], tonumber(ARGV[3]), ARGV[4], ARGV[5], tonumber(ARGV[8])
+local tag = ARGV[2]
+local number = tonumber(ARGV[3])
+local task_id = ARGV[4]
+local properties = ARGV[5]
+local time_slice_ms = tonumber(ARGV[8])
 local FIRST_QUEUE_ARGUMENT = 11
 
 -- Return whether an operator has paused the tenant of a reserved job, or has limited it to fewer jobs than it runs.
 -- A job that would keep a shared limit from all other tenants meanwhile runs on instead.
 local function is_tenant_restricted(reservation)
-  local queue, tenant = reservation.queue, ids.parse_subqueue(reservation.subqueue)
+  local queue = reservation.queue
+  local tenant = ids.parse_subqueue(reservation.subqueue)
   local options = tenant ~= '' and queues.get_options(queue) or {}
   for _, limit_id in ipairs(queues.get_tenant_limits(queue, tenant, options)) do
     local state = require('limits').get_state_in(queue, limit_id, options)
@@ -34,9 +39,12 @@ end
 local reservation = reservations.find(tag)
 local job = reservation and reservations.get_job(reservation)
 if job and properties ~= '' and number > (reservation.checkpoint or 0) then
-  job.properties, job.unknown_since, job.crashes = properties, nil, ARGV[7] == '0' and job.crashes or nil
+  job.properties = properties
+  job.unknown_since = nil
+  job.crashes = ARGV[7] == '0' and job.crashes or nil
   jobs.save(job)
-  reservation.checkpoint, reservation.has_state = number, ARGV[6] == '1' or nil
+  reservation.checkpoint = number
+  reservation.has_state = ARGV[6] == '1' or nil
   reservations.save(reservation)
 end
 -- A missing reservation alone proves nothing: if Redis has lost data, the running copy may be the only one.

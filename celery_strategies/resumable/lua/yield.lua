@@ -16,7 +16,8 @@ end
 reservation.has_state = true
 local job = reservations.get_job(reservation)
 if job then
-  job.properties, job.crashes = ARGV[3], nil -- The job has made progress since any crash.
+  job.properties = ARGV[3]
+  job.crashes = nil -- The job has made progress since any crash.
   runs.add(job, models.RunOutcome.YIELDED)
   if not (settlement.hand_over(job) or settlement.suspend(reservation, job)) then
     local tenant = ids.parse_subqueue(reservation.subqueue)

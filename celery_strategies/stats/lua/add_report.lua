@@ -6,7 +6,8 @@
 local stats = require('stats')
 
 -- Readers go through the whole log. A compaction reads and writes about as many bytes as this.
-local MAX_LOG_BYTES, MAX_LOG_AGE_MS = 12000, 120000
+local MAX_LOG_BYTES = 12000
+local MAX_LOG_AGE_MS = 120000
 -- The number is not in the worker's hash, because the outage that loses a reply may also end the worker's lease.
 local NUMBER_TTL_SECONDS = 3600
 

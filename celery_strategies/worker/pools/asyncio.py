@@ -168,8 +168,8 @@ class AsyncDelivery(CancellableDelivery):
 
     def run_coroutine(self, job: coroutines.CoroutineJob) -> object:
         """Start a coroutine and return its result. Both time limits cancel it; the hard one also stops waiting."""
-        self.coroutine_job = job
         task = job.start()
+        self.coroutine_job = job
         # The job may have been cancelled while the tracer was storing STARTED.
         if self.cancelled_by:
             job.cancel(GreenletExit())

@@ -221,7 +221,7 @@ class SlotPool(BasePool, Generic[Handle]):
             self.table.has_idle_slot() or not store.has_work(queues, with_timers=False)
         ):
             return 0
-        backlog = sum(store.count_backlog(*queue).queued for queue in queues)
+        backlog = sum(store.count_backlog(name, priorities).queued for name, priorities in queues)
         return self.table.count_busy() + backlog + self.table.worker.has_unreported_jobs
 
     # Celery's pool interface

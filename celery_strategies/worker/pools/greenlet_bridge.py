@@ -103,12 +103,12 @@ class AsyncConnection(RedisConnection):
         """Connect in a thread, while the event loop runs the other slots."""
         return await_result(asyncio.to_thread(super()._open))
 
-    def _read_reply(self, raw: AbstractConnection) -> Reply:
+    def _read_reply(self, redis_connection: AbstractConnection) -> Reply:
         """Yield to the event loop until the start of a reply has arrived, then read the whole reply."""
-        if not upstream.has_buffered_data(raw):
+        if not upstream.has_buffered_data(redis_connection):
             # Given a socket object rather than a number, asyncio formats its repr, which is slow.
             loop = asyncio.get_running_loop()
-            fd = upstream.get_socket(raw).fileno()
+            fd = upstream.get_socket(redis_connection).fileno()
             readable: Future[bool | None] = loop.create_future()
             loop.add_reader(fd, resolve, readable, True)
             try:
@@ -116,7 +116,7 @@ class AsyncConnection(RedisConnection):
                     raise TimeoutError("Timeout reading from Redis")
             finally:
                 loop.remove_reader(fd)
-        return super()._read_reply(raw)
+        return super()._read_reply(redis_connection)
 
 
 class AsyncStorePool(StorePool):

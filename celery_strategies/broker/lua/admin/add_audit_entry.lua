@@ -4,10 +4,15 @@
 -- Safe to repeat: at worst the log shows the change twice.
 local memory = require('memory')
 
-local stream, entry, worker_id = ARGV[2], ARGV[3], ARGV[4]
+local stream = ARGV[2]
+local entry = ARGV[3]
+local worker_id = ARGV[4]
 local RECEIPT_TTL_MS = 60000
 -- For each stream.
-local MEMORY_SHARE, ENTRY_BYTES, MIN_ENTRIES, MAX_ENTRIES = 0.02, 500, 100, 10000
+local MEMORY_SHARE = 0.02
+local ENTRY_BYTES = 500
+local MIN_ENTRIES = 100
+local MAX_ENTRIES = 10000
 
 -- Return whether this worker has now received the command more often than any other.
 local function is_first_receipt()

@@ -10,9 +10,11 @@ local subqueues = require_lazily('subqueues')
 
 local queue, priorities, tenant, default_header = unpack(ARGV, 2, 5)
 -- Workers sort new messages by tenant within moments, so more are rarely left.
-local MAX_READ, READ_SIZE = 1000, 32
+local MAX_READ = 1000
+local READ_SIZE = 32
 
-local lengths, unsorted = {}, 0
+local lengths = {}
+local unsorted = 0
 for priority in priorities:gmatch('%d') do
   lengths[priority] = commands.call_list('LLEN', keys.kombu_list(queue, priority)) or 0
   unsorted = unsorted + lengths[priority]
@@ -22,7 +24,8 @@ if tenant == '' then
   return { unsorted + size, call('ZCARD', keys.scheduled(queue)), 0 }
 end
 
-local queued, read = 0, 0
+local queued = 0
+local read = 0
 for priority = 0, constants.LAST_PRIORITY do
   queued = queued + subqueues.count_tenant(queue, priority, tenant)
 end

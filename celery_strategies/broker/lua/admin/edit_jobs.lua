@@ -48,7 +48,8 @@ end
 
 -- Enqueue a message in place of a job that was taken from its place.
 local function replace(old, has_stopped, message, destination, priority)
-  local envelope, tenant = messages.decode(message), ids.parse_subqueue(old.subqueue)
+  local envelope = messages.decode(message)
+  local tenant = ids.parse_subqueue(old.subqueue)
   local job = jobs.create(destination ~= '' and destination or old.queue, priority, message, envelope)
   job.subqueue = tenant
   job.unsorted = old.unsorted

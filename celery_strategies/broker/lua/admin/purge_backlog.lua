@@ -11,7 +11,9 @@ local messages = require('messages')
 local subqueues = require('subqueues')
 local unique = require('unique')
 
-local queue, place, priority = ARGV[2], ARGV[4], ARGV[5]
+local queue = ARGV[2]
+local place = ARGV[4]
+local priority = ARGV[5]
 local batch_size = tonumber(ARGV[3])
 local FIRST_SUBQUEUE = 7
 

@@ -50,7 +50,8 @@ local function restore(job)
   end
 end
 
-local lost, queue_names = {}, {}
+local lost = {}
+local queue_names = {}
 for i = 3, #ARGV do
   local job = jobs.get(ARGV[i])
   if job and not is_in_place(job) then

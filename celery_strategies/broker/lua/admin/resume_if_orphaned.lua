@@ -6,7 +6,11 @@ local failed_jobs = require('failed_jobs')
 local reservations = require('reservations')
 local subqueues = require('subqueues')
 
-local queue, priority, tenant, cause, is_dry_run = ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6] == '1'
+local queue = ARGV[2]
+local priority = ARGV[3]
+local tenant = ARGV[4]
+local cause = ARGV[5]
+local is_dry_run = ARGV[6] == '1'
 if reservations.find(cause) or failed_jobs.get(cause:sub(#constants.ID_SEPARATOR + 1)) then
   return nil
 end

@@ -12,7 +12,9 @@ local scheduled = require('scheduled')
 local subqueues = require('subqueues')
 local unique = require('unique')
 
-local queue, batch_size, moved = ARGV[2], tonumber(ARGV[3]), 0
+local queue = ARGV[2]
+local batch_size = tonumber(ARGV[3])
+local moved = 0
 if call('ZCARD', keys.consumers(queue)) > 0 then
   return nil
 end

@@ -3,7 +3,8 @@
 -- Return the fields of the clock.
 local function read_time()
   local time = redis.call('TIME')
-  local seconds, microseconds = tonumber(time[1]), tonumber(time[2])
+  local seconds = tonumber(time[1])
+  local microseconds = tonumber(time[2])
   return {
     now_seconds = seconds,
     now_ms = seconds * 1000 + math.floor(microseconds / 1000),

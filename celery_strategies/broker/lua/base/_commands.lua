@@ -2,7 +2,8 @@
 -- so an error halfway could lose a message, and would recur for every queue of the worker.
 local commands = {}
 
-local MAX_PROBLEMS, PROBLEM_TTL_MS = 20, 60000
+local MAX_PROBLEMS = 20
+local PROBLEM_TTL_MS = 60000
 
 -- Make every worker register again with its next heartbeat: see _registration.lua.
 function commands.increment_revision()
@@ -48,6 +49,16 @@ function commands.call_list(command, key, ...)
   local actual = redis.call('TYPE', key).ok
   commands.report('Cannot fetch jobs: the key ' .. key .. ' is a ' .. actual .. ', not a list: rename or delete it')
   return false
+end
+
+-- Return some fields of a hash by their names. An absent field is false.
+function commands.read_fields(key, names)
+  local values = commands.call('HMGET', key, unpack(names))
+  local fields = {}
+  for index = 1, #names do
+    fields[names[index]] = values[index]
+  end
+  return fields
 end
 
 -- Set a field of a hash, or delete it if `value` is nil or false.

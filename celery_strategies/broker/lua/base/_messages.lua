@@ -26,14 +26,16 @@ function messages.decode(message)
     envelope = select(2, pcall(cjson.decode, replace_lone_surrogates(message)))
   end
   envelope = as_table(envelope)
-  envelope.headers, envelope.properties = as_table(envelope.headers), as_table(envelope.properties)
+  envelope.headers = as_table(envelope.headers)
+  envelope.properties = as_table(envelope.properties)
   return envelope
 end
 
 -- Return whether an envelope's headers were determined for an earlier attempt or job. A newer message of the tenant may
 -- have changed its weight or limit since.
 function messages.has_old_headers(envelope)
-  local headers, properties = envelope.headers, envelope.properties
+  local headers = envelope.headers
+  local properties = envelope.properties
   local is_retry = (tonumber(headers.retries) or 0) > 0 or properties[constants.OPERATOR_RETRIES_PROPERTY]
   return is_retry or as_table(properties.delivery_info).redelivered == true or headers[constants.INHERITED_HEADER]
 end
@@ -43,7 +45,8 @@ end
 -- MAX_WEIGHT, or nil if it is not a positive number.
 function messages.read_headers(envelope, options)
   local headers = envelope.headers
-  local tenant, weight = headers[options.tenant_header], tonumber(headers[options.weight_header])
+  local tenant = headers[options.tenant_header]
+  local weight = tonumber(headers[options.weight_header])
   if type(tenant) == 'number' then
     tenant = string.format('%.0f', tenant)
   elseif type(tenant) ~= 'string' or tenant:find(INVALID_IN_TENANT) then
@@ -111,7 +114,8 @@ function messages.parse_time(value)
     return nil
   end
   -- In years that begin in March, the leap day is the last day, and each five months have 153 days.
-  year, month = year - (tonumber(month) < 3 and 1 or 0), (month + 9) % 12
+  year = year - (tonumber(month) < 3 and 1 or 0)
+  month = (month + 9) % 12
   local leap_days = math.floor(year / 4) - math.floor(year / 100) + math.floor(year / 400)
   local days = 365 * year + leap_days + math.floor((153 * month + 2) / 5) + day - 719469
   local zone = (sign == '-' and -1 or 1) * (60 * zone_hours + zone_minutes)

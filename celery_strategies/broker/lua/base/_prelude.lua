@@ -8,7 +8,8 @@
 -- luacheck: ignore begin_call call clock end_call ids key_root keys load_module require require_lazily this_call
 local this_call, key_root, call, clock, commands, ids, keys
 
-local loaded, load_module = {}, nil
+local loaded = {}
+local load_module
 
 -- Return a module, running its file `_<name>.lua` on first use.
 local function require(name)
@@ -22,9 +23,13 @@ end
 
 -- Forget the previous call.
 local function begin_call()
-  this_call, key_root = {}, ARGV[1] .. constants.KEY_ROOT
+  this_call = {}
+  key_root = ARGV[1] .. constants.KEY_ROOT
   if not call then
-    clock, commands, ids, keys = require('clock'), require('commands'), require('ids'), require('keys')
+    clock = require('clock')
+    commands = require('commands')
+    ids = require('ids')
+    keys = require('keys')
     call = commands.call
   end
 end

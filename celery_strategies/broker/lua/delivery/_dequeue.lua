@@ -58,7 +58,9 @@ end
 -- record (nil if keys were deleted from outside), the stride, and true if the job had come due. A throttled subqueue
 -- then rejoins its wait list, or is removed if it is empty. So is a tenant that has become idle.
 local function pop_and_charge(turn, subqueue, tag)
-  local queue, priority, tenant = turn.queue, turn.priority, turn.tenant
+  local queue = turn.queue
+  local priority = turn.priority
+  local tenant = turn.tenant
   local job, due = subqueues.pop(queue, priority, subqueue)
   if subqueue ~= tenant then
     wait_lists.advance_time(queue, priority, subqueue)
@@ -100,8 +102,11 @@ end
 -- acquire. If the job must wait, block its subqueue and return nil. Marks the limits that it checks as changed, unless
 -- the job may run and the caller `only_looks`.
 local function check_turn(turn, options, only_looks)
-  local queue, priority, tenant = turn.queue, turn.priority, turn.tenant
-  local subqueue, unblocked = turn.subqueue, turn.subqueue
+  local queue = turn.queue
+  local priority = turn.priority
+  local tenant = turn.tenant
+  local subqueue = turn.subqueue
+  local unblocked = turn.subqueue
   if not subqueue then
     subqueue, unblocked = subqueues.select_next(queue, priority, tenant, options)
   end
@@ -133,7 +138,8 @@ end
 -- Pop the next job of the tenant whose turn it is, unless check_turn() blocks it. Returns a partial reservation, the
 -- record and the states of the limits to acquire, or nil.
 local function serve_tenant(turn, options, tag)
-  local queue, tenant = turn.queue, turn.tenant
+  local queue = turn.queue
+  local tenant = turn.tenant
   local subqueue, states = check_turn(turn, options)
   if not subqueue then
     return nil
@@ -181,7 +187,9 @@ end
 -- Classify a bounded number of new messages, so that their tenants compete in this fetch. At most `count` of the
 -- lists have any. Returns whether it has classified only a part of some list.
 local function classify_new(queue, priorities, lists, options, count)
-  local classifier, remaining, is_partial = require('classifier'), constants.SMALL_BACKLOG, false
+  local classifier = require('classifier')
+  local remaining = constants.SMALL_BACKLOG
+  local is_partial = false
   for i, list in ipairs(lists) do
     local length = commands.call_list('LLEN', list) or 0
     if length > 0 then
@@ -193,7 +201,8 @@ local function classify_new(queue, priorities, lists, options, count)
       local batch_size = math.min(length > remaining and MIN_CLASSIFIED or length, allowed)
       local moved = classifier.classify(queue, priority, options, batch_size)
       room.note_taken(queue, moved, allowed)
-      remaining, count = math.max(MIN_CLASSIFIED, remaining - moved), count - 1
+      remaining = math.max(MIN_CLASSIFIED, remaining - moved)
+      count = count - 1
       is_partial = is_partial or moved > 0 and moved < length
       if count == 0 then
         break
@@ -219,7 +228,8 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
     return nil
   end
   local list_count = redis.call('EXISTS', unpack(lists))
-  local has_new, has_more = list_count > 0, false
+  local has_new = list_count > 0
+  local has_more = false
   if has_new and options.tenant_header then
     has_more = classify_new(queue, priorities, lists, options, list_count)
   elseif has_new and require('stock').is_prefetch_full(queue) then
@@ -234,7 +244,8 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
       this_call.has_given_up = true
       return nil -- No other job of the queue may overtake the tenants that this call has not reached.
     end
-    local reads_list, message = not job and has_new and not options.tenant_header, nil
+    local reads_list = not job and has_new and not options.tenant_header
+    local message = nil
     if reads_list and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) then
       -- The job may turn out to need a record, for its ETA or a limit.
       local allowed = room.allow_for_idle_slot(queue, list, options)
@@ -243,9 +254,11 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
       reservation = {}
     end
     if job or message then
-      reservation.priority, reservation.fencing_token = priority, fencing_token
+      reservation.priority = priority
+      reservation.fencing_token = fencing_token
       reservation.ordered = queues.keeps_order(options, (ids.parse_subqueue(reservation.subqueue))) or nil
-      reservation.tag, reservation.queue = tag, queue
+      reservation.tag = tag
+      reservation.queue = queue
       acquire_limits(reservation, states or {})
       acquire_limits(reservation, queue_states)
       return reservation, job, message
@@ -269,7 +282,8 @@ function dequeue.peek(reservation, queue, priority)
   local options = queues.get_options(queue) or {}
   local state = options.has_limits and limits.get_state(ids.queue_limit(queue), options)
   -- In its own queue, the reservation itself may be what uses up the concurrency, or holds the lock.
-  local is_other, worker_id = queue ~= reservation.queue, reservations.parse_tag(reservation.tag)
+  local is_other = queue ~= reservation.queue
+  local worker_id = reservations.parse_tag(reservation.tag)
   local needs_lock = options.single_active and (is_other or not reservation.fencing_token)
   if state and (state.available_at > clock.now_ms or state.is_exceeded or state.saturated and is_other) then
     return nil

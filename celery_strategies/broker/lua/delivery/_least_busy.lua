@@ -21,7 +21,8 @@ local least_busy = {}
 -- Return the running jobs of a turn's tenant, or 0 if the worker of a delivery tag has several slots and runs none of
 -- them. The queue's other workers may be stuck in those jobs.
 local function count_own(turn, tag)
-  local limit_id, worker_id = ids.tenant_limit(turn.queue, turn.tenant), reservations.parse_tag(tag)
+  local limit_id = ids.tenant_limit(turn.queue, turn.tenant)
+  local worker_id = reservations.parse_tag(tag)
   local is_elsewhere = turn.count > 0 and running.count_tenant(limit_id, turn.tenant, worker_id) == 0
   if is_elsewhere and tonumber(call('HGET', keys.worker(worker_id), 'slots') or 0) > 1 then
     return 0
@@ -59,11 +60,14 @@ end
 -- a less busy queue has had a turn since its own, or if it had borrowed this slot. `fetch.is_discounted` then says by
 -- position whether the demand was lower.
 function least_busy.count(fetch, turns)
-  local counts, lowest, previous = {}, math.huge, fetch.previous
+  local counts = {}
+  local lowest = math.huge
+  local previous = fetch.previous
   local uncounted = {} -- The running jobs of an empty queue are counted only if a comparison needs them.
   fetch.is_discounted = {}
   for turn = #turns, 1, -1 do
-    local position, queue = turns[turn], fetch.names[turns[turn]]
+    local position = turns[turn]
+    local queue = fetch.names[turns[turn]]
     if selection.is_known_empty(fetch, position) then
       uncounted[#uncounted + 1] = queue
     else
@@ -88,7 +92,8 @@ end
 -- Count a reserved job toward its queue's running jobs, unless fair share has done so. If the worker has several
 -- queues, also note the start, and have fair_share.end_job() record the job's run time.
 function least_busy.record_start(fetch, position, reservation)
-  local queue, tenant = reservation.queue, ids.parse_subqueue(reservation.subqueue)
+  local queue = reservation.queue
+  local tenant = ids.parse_subqueue(reservation.subqueue)
   local limit_id = ids.tenant_limit(queue, tenant)
   reservation.limits = reservation.limits or {}
   if reservation.limits[1] ~= limit_id and running.add(limit_id, tenant, reservation.tag) then

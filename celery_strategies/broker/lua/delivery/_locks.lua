@@ -42,7 +42,8 @@ end
 -- Make a worker the owner of the lock, and the reserved job the queue's one running job. Overwrites any owner, so the
 -- reservation's fencing token must come from check().
 function locks.acquire(worker_id, reservation)
-  local state, token = keys.state(reservation.queue), reservation.fencing_token
+  local state = keys.state(reservation.queue)
+  local token = reservation.fencing_token
   call('HSET', state, 'lock_owner', worker_id, 'fencing_token', token, 'active_tag', reservation.tag)
   locks.renew(reservation.queue)
 end

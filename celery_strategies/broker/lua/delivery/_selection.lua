@@ -17,13 +17,18 @@ local GROUP_SIZE = 16
 
 -- Add the queues to `fetch`. Their names and priorities alternate in ARGV, from the index `first`.
 function selection.read_queues(fetch, first)
-  local names, priorities, first_key = {}, {}, { 1 }
+  local names = {}
+  local priorities = {}
+  local first_key = { 1 }
   for i = first, #ARGV, 2 do
     local position = #names + 1
-    names[position], priorities[position] = ARGV[i], ARGV[i + 1]
+    names[position] = ARGV[i]
+    priorities[position] = ARGV[i + 1]
     first_key[position + 1] = first_key[position] + #ARGV[i + 1]
   end
-  fetch.names, fetch.priorities, fetch.first_key = names, priorities, first_key
+  fetch.names = names
+  fetch.priorities = priorities
+  fetch.first_key = first_key
   fetch.options = #names > 0 and call('HMGET', keys.queues, unpack(names)) or {}
   -- While all queues that a slot tries have jobs, looking for empty ones would only cost time.
   fetch.expects_empty = not fetch.previous or fetch.previous.met_empty or #names > GROUP_SIZE
@@ -98,7 +103,8 @@ local function pop_queue(fetch, position, first, last)
   if is_standing_by(fetch, queue) or selection.is_known_empty(fetch, position) then
     return nil
   end
-  local digits, offset = fetch.priorities[position], fetch.first_key[position] - 1
+  local digits = fetch.priorities[position]
+  local offset = fetch.first_key[position] - 1
   if fetch.options[position] then
     local lists = { unpack(KEYS, offset + first, offset + last) }
     local options = commands.decode(fetch.options[position], keys.queues) -- A heartbeat rewrites invalid options.
@@ -163,7 +169,8 @@ local function has_jobs(fetch, position)
   if redis.call('EXISTS', unpack(KEYS, fetch.first_key[position], fetch.first_key[position + 1] - 1)) > 0 then
     return true
   end
-  local queue, digits = fetch.names[position], fetch.priorities[position]
+  local queue = fetch.names[position]
+  local digits = fetch.priorities[position]
   local has_subqueues = fetch.options[position] and require('queues').has_subqueues(queue, digits)
   return has_subqueues and require('fair_share').has_eligible(queue, digits)
 end

@@ -18,7 +18,9 @@ local UNSTARTED_JOBS_PER_TURN = 100
 -- Give a tenant back the turn that a fetch charged, in the queue and on the wait list of the job's task limit. Clears
 -- `reservation.stride`, so that release() does not refund or charge it again.
 local function refund_turn(reservation)
-  local queue, priority, stride = reservation.queue, reservation.priority, reservation.stride
+  local queue = reservation.queue
+  local priority = reservation.priority
+  local stride = reservation.stride
   local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
   fair_share.adjust(queue, priority, tenant, -stride)
   if throttled_by then

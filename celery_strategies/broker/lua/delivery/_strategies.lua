@@ -10,7 +10,8 @@ local strategies = { by_name = by_name }
 
 -- Return the queues that have a value, sorted by `sign` times that. The earlier one wins a tie.
 local function sort_by(queues, values, sign)
-  local order, ranks = {}, {}
+  local order = {}
+  local ranks = {}
   for rank, queue in ipairs(queues) do
     if values[queue] then
       order[#order + 1], ranks[queue] = queue, rank

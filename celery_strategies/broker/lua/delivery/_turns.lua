@@ -9,7 +9,8 @@ local turns = {}
 
 -- Return the positions from 1 to `count` in the order of their turns. A queue that is new to the worker goes first.
 function turns.get_order(encoded, count)
-  local order, is_stored = {}, {}
+  local order = {}
+  local is_stored = {}
   for digits in (encoded or ''):gmatch('%d+') do
     local position = tonumber(digits)
     if position >= 1 and position <= count then

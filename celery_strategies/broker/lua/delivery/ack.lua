@@ -11,7 +11,8 @@ local reservation = reservations.find(ARGV[2])
 if not reservation then
   return 0
 end
-local started, stats_entry = ARGV[3] == '1', ARGV[4]
+local started = ARGV[3] == '1'
+local stats_entry = ARGV[4]
 local history_settings = call('HGET', keys.worker((reservations.parse_tag(reservation.tag))), 'history')
 local job, state = reservations.end_job(reservation, stats_entry, history_settings, ARGV[5] ~= '' and ARGV[5])
 if job then

@@ -22,14 +22,16 @@ local TURN_POLL_MS = 100
 
 this_call.caller_promotes = true
 
-local reservation, requests = reservations.find(ARGV[2]), cjson.decode(ARGV[3])
+local reservation = reservations.find(ARGV[2])
+local requests = cjson.decode(ARGV[3])
 if not reservation then
   return 0
 elseif reservation.admitted then
   return reservation.admitted -- A repeated call. The job may be running, and its limits may have closed since.
 end
 local resumes = ARGV[4] == '1' or reservation.has_state
-local queue, priority = reservation.queue, reservation.priority
+local queue = reservation.queue
+local priority = reservation.priority
 local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
 
 -- Return whether this job must wait for a limit, or behind the jobs that already do. A job that has waited for one of
@@ -52,9 +54,12 @@ local function scale_by_workers(limit_id, rule)
   local is_recent = clock.now_ms - (tonumber(seen_at) or 0) < math.max(QUEUE_TTL_MS, 2 * (rule.interval_ms or 0))
   local other_workers = other and other ~= queue and is_recent and call('ZCARD', keys.consumers(other)) or 0
   if other_workers > workers then
-    workers, rule.workers_queue, rule.workers_seen_at = other_workers, other, seen_at
+    workers = other_workers
+    rule.workers_queue = other
+    rule.workers_seen_at = seen_at
   else
-    rule.workers_queue, rule.workers_seen_at = queue, clock.now_ms
+    rule.workers_queue = queue
+    rule.workers_seen_at = clock.now_ms
   end
   rule.workers = workers > 1 and workers or nil
 end
@@ -132,7 +137,10 @@ for _, request in ipairs(reservation.has_state and requests or {}) do
   end
 end
 
-local requested, to_acquire, expiry, charged = {}, {}, {}, {}
+local requested = {}
+local to_acquire = {}
+local expiry = {}
+local charged = {}
 for _, request in ipairs(requests) do
   request.cost = not resumes and request.cost or nil
   if request.per_worker then
@@ -188,10 +196,12 @@ for _, request in ipairs(requests) do
   local is_lock = request.rule.concurrency == 1
   local holder = (is_lock or resumes) and call('GETDEL', keys.last_holder(request.id))
   if is_lock and holder ~= reservation.job then
-    admission, reservation.has_state = models.Admission.WITH_NEW_LOCK, nil
+    admission = models.Admission.WITH_NEW_LOCK
+    reservation.has_state = nil
   end
 end
-reservation.admitted, reservation.costs = admission, next(charged) and charged or nil
+reservation.admitted = admission
+reservation.costs = next(charged) and charged or nil
 reservations.save(reservation)
 reservations.plan_refresh(reservation)
 return admission

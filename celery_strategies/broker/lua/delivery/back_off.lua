@@ -11,7 +11,9 @@ local runs = require('runs')
 local settlement = require('settlement')
 local stats = require('stats')
 
-local reservation, stats_entry, task = reservations.find(ARGV[2]), ARGV[5], ARGV[7]
+local reservation = reservations.find(ARGV[2])
+local stats_entry = ARGV[5]
+local task = ARGV[7]
 local FIRST_LIMIT_ARGUMENT = 8
 if not reservation then
   return 0

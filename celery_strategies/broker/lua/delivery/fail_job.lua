@@ -10,7 +10,9 @@ local settlement = require('settlement')
 local stats = require('stats')
 local subqueues = require('subqueues')
 
-local reservation, reason, started = reservations.find(ARGV[2]), ARGV[3], ARGV[5] == '1'
+local reservation = reservations.find(ARGV[2])
+local reason = ARGV[3]
+local started = ARGV[5] == '1'
 if not reservation then
   return 0
 end

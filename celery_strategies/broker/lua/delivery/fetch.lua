@@ -19,27 +19,39 @@ local reservations = require('reservations')
 local selection = require('selection')
 local strategies = require('strategies')
 
-local worker_id, slot, acked_tag, strategy, call_number, stats_entry, across_queues, woken_for = unpack(ARGV, 2, 9)
-local preferred_queue, FIRST_QUEUE_ARGUMENT = ARGV[10], 11
+local worker_id = ARGV[2]
+local slot = ARGV[3]
+local acked_tag = ARGV[4]
+local strategy = ARGV[5]
+local call_number = ARGV[6]
+local stats_entry = ARGV[7]
+local across_queues = ARGV[8]
+local woken_for = ARGV[9]
+local preferred_queue = ARGV[10]
+local FIRST_QUEUE_ARGUMENT = 11
 
 this_call.caller_promotes = true
 
 if not strategies.by_name[strategy] then
   return redis.error_reply('INVALID strategy: ' .. strategy)
 end
-local worker_key, call_field = keys.worker(worker_id), slot .. ':call_number'
-local held, last_call, registered, last_position, stored_turns, standby, history_settings =
-  unpack(call('HMGET', worker_key, slot, call_field, 'registered', 'round_robin', 'turns', 'standby', 'history'))
-if not registered then
+local worker_key = keys.worker(worker_id)
+local call_field = slot .. ':call_number'
+local worker =
+  commands.read_fields(worker_key, { slot, call_field, 'registered', 'round_robin', 'turns', 'standby', 'history' })
+if not worker.registered then
   return redis.error_reply('UNKNOWN worker: it must send a heartbeat first')
-elseif tonumber(call_number) < tonumber(last_call or 0) then
+elseif tonumber(call_number) < tonumber(worker[call_field] or 0) then
   return redis.error_reply('LATE call: this slot has called again since')
 end
 
 -- Return the job of the script's reply. Absent values are false, because nil would truncate the array.
 local function describe_job(reservation, message, record)
-  local fencing_token, subqueue = reservation.fencing_token or false, reservation.subqueue or false
-  local tag, queue, tenant = reservation.tag, reservation.queue, ids.parse_subqueue(reservation.subqueue)
+  local fencing_token = reservation.fencing_token or false
+  local subqueue = reservation.subqueue or false
+  local tag = reservation.tag
+  local queue = reservation.queue
+  local tenant = ids.parse_subqueue(reservation.subqueue)
   local sequence_id = reservation.ordered and ids.sequence(queue, reservation.priority, tenant) or false
   local paused_tasks = call('ZRANGE', keys.paused_tasks, '0', '-1')
   return { tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks, reservation.job, record or false }
@@ -61,9 +73,9 @@ end
 
 -- End the slot's previous job. Its field of the worker's hash stays, because the next reservation overwrites that.
 local function ack(reservation)
-  local job, state = reservations.end_job(reservation, stats_entry, history_settings)
+  local job, state = reservations.end_job(reservation, stats_entry, worker.history)
   if job then
-    require('history').add_reserved(job, state, history_settings, stats_entry, true)
+    require('history').add_reserved(job, state, worker.history, stats_entry, true)
   end
   if needs_settlement(reservation) then
     require('settlement').release(reservation, true)
@@ -91,7 +103,9 @@ local function reserve_next(fetch)
     job = jobs.create(reservation.queue, reservation.priority, message, require('messages').decode(message))
     job.unsorted = true
   end
-  reservation.job, job.state, job.tag = job.ref, models.RecordState.RUNNING, reservation.tag
+  reservation.job = job.ref
+  job.state = models.RecordState.RUNNING
+  job.tag = reservation.tag
   reservation.cancelled = job.cancelled and true
   local record = jobs.save(job)
   hooks.notify('on_reserved', job, reservation)
@@ -103,7 +117,7 @@ local function reserve_next(fetch)
   return describe_job(reservation, message or jobs.get_message(job), jobs.has_changes(job) and record), job.queue
 end
 
-local previous = commands.decode(held, worker_key)
+local previous = commands.decode(worker[slot], worker_key)
 if previous and previous.tag ~= acked_tag then
   call('HSET', worker_key, call_field, call_number)
   -- An acked job has started. Its final ack was lost in a failover, or went to another server of a failover list.
@@ -120,17 +134,17 @@ local fetch = {
   across_queues = across_queues == '1',
   preferred_queue = preferred_queue,
   woken_for = woken_for,
-  standby = commands.decode(standby, worker_key),
-  last_position = last_position,
-  stored_turns = stored_turns,
+  standby = commands.decode(worker.standby, worker_key),
+  last_position = worker.round_robin,
+  stored_turns = worker.turns,
 }
 selection.read_queues(fetch, FIRST_QUEUE_ARGUMENT)
 local job, job_queue
-if registered ~= 'draining' then -- See heartbeat.lua.
+if worker.registered ~= 'draining' then -- See heartbeat.lua.
   job, job_queue = reserve_next(fetch)
 end
 if not job then
-  if held then
+  if worker[slot] then
     call('HDEL', worker_key, slot)
   end
   call('HSET', worker_key, call_field, call_number)

@@ -10,16 +10,20 @@ local runs = require('runs')
 local settlement = require('settlement')
 local subqueues = require('subqueues')
 
-local reservation, reason, max_deliveries = reservations.find(ARGV[2]), ARGV[3], tonumber(ARGV[4])
+local reservation = reservations.find(ARGV[2])
+local reason = ARGV[3]
+local max_deliveries = tonumber(ARGV[4])
 local MAX_CRASHES_AT_FRONT = 5
 if not reservation then
   return 0
 end
-local job, started = reservations.get_job(reservation), reason ~= models.RequeueReason.NOT_STARTED
+local job = reservations.get_job(reservation)
+local started = reason ~= models.RequeueReason.NOT_STARTED
 local failure
 if job then
   job.redelivered_at = started and clock.now_ms or job.redelivered_at
-  local has_failed, crashes = reason == models.RequeueReason.FAILED, 0
+  local has_failed = reason == models.RequeueReason.FAILED
+  local crashes = 0
   if has_failed or reason == models.RequeueReason.CRASHED then
     crashes = (job.crashes or 0) + 1
     job.crashes = crashes

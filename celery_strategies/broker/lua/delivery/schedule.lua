@@ -10,12 +10,16 @@ local reservations = require('reservations')
 local scheduled = require('scheduled')
 local settlement = require('settlement')
 
-local reservation, due_ms, delay_ms, placement = reservations.find(ARGV[2]), ARGV[3], ARGV[4], ARGV[5]
+local reservation = reservations.find(ARGV[2])
+local due_ms = ARGV[3]
+local delay_ms = ARGV[4]
+local placement = ARGV[5]
 if not reservation then
   return 0
 end
 local job = reservations.get_job(reservation)
-local keeps_position, until_ms = placement == models.Placement.KEEP_POSITION, math.ceil(clock.precise_ms + delay_ms)
+local keeps_position = placement == models.Placement.KEEP_POSITION
+local until_ms = math.ceil(clock.precise_ms + delay_ms)
 if job and (settlement.hand_over(job) or keeps_position and settlement.suspend(reservation, job, until_ms)) then
   job = nil
 end

@@ -75,8 +75,11 @@ end
 -- Redis forgets the header when a tenant has no waiting job. A reservation then gives it as `known_header`.
 local function get_state(queue, priority, tenant, known_header)
   priority = '' .. priority
-  local field, header_field = entry_field(priority, tenant), weight_field(priority, tenant)
-  local override_field, time_field, lagging = 'weight_override:' .. tenant, 'time:' .. priority, 'lagging:' .. priority
+  local field = entry_field(priority, tenant)
+  local header_field = weight_field(priority, tenant)
+  local override_field = 'weight_override:' .. tenant
+  local time_field = 'time:' .. priority
+  local lagging = 'lagging:' .. priority
   local key = keys.state(queue)
   local stored = call(
     'HMGET',
@@ -90,7 +93,8 @@ local function get_state(queue, priority, tenant, known_header)
     lagging,
     constants.EXEMPT_FIELD
   )
-  local override, header = tonumber(stored[3]) and stored[3], tonumber(stored[2]) and stored[2]
+  local override = tonumber(stored[3]) and stored[3]
+  local header = tonumber(stored[2]) and stored[2]
   return {
     queue = queue,
     priority = priority,
@@ -192,7 +196,9 @@ end
 
 -- List a tenant as eligible, with a finish time and `count` running jobs.
 local function place(state, finish_time, count)
-  local queue, priority, tenant = state.queue, state.priority, state.tenant
+  local queue = state.queue
+  local priority = state.priority
+  local tenant = state.tenant
   local loads = keys.loads(queue, priority)
   if state.entry then
     call('ZREM', loads, state.entry)
@@ -283,7 +289,8 @@ end
 -- Return a tenant's state as a turn, which also has its `finish_time` and the `count` of its running jobs.
 local function build_turn(queue, priority, tenant, finish_time, count)
   local turn = get_state(queue, priority, tenant)
-  turn.finish_time, turn.count = tonumber(finish_time), tonumber(count)
+  turn.finish_time = tonumber(finish_time)
+  turn.count = tonumber(count)
   return turn
 end
 
@@ -299,14 +306,16 @@ end
 -- weight, only the first is read, because the others have later finish times.
 -- Also returns the entry's finish time, and the first entry that is passed over, if any.
 local function select_entry(loads, level)
-  local best, best_time = nil, math.huge
+  local best = nil
+  local best_time = math.huge
   local entry = call('ZRANGE', loads, '0', '0')[1]
   for _ = 1, constants.MAX_CANDIDATES do
     local finish_time, count, weight = (entry or ''):match('^(%S+) (%d+) (%S+) ')
     if not entry or fair_share.is_passed_over(count / weight, level) then
       break
     elseif tonumber(finish_time) < best_time then
-      best, best_time = entry, tonumber(finish_time)
+      best = entry
+      best_time = tonumber(finish_time)
     end
     -- This does not disqualify an earlier entry, whose load is no higher than this one's.
     level = math.min(level, (count + 1) / weight)
@@ -317,7 +326,9 @@ end
 
 -- Return the lowest load that one of the first eligible tenants without a running job would have with one job.
 local function get_idle_level(queue, priority)
-  local index, fields, level = keys.subqueues(queue, priority), {}, math.huge
+  local index = keys.subqueues(queue, priority)
+  local fields = {}
+  local level = math.huge
   for i, tenant in ipairs(call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'LIMIT', '0', constants.MAX_IDLE_CANDIDATES)) do
     fields[2 * i - 1], fields[2 * i] = 'weight_override:' .. tenant, weight_field(priority, tenant)
   end
@@ -335,7 +346,8 @@ function fair_share.peek(queue, priority)
   if not first or score ~= BUSY then
     return first and build_turn(queue, priority, first, score, 0)
   end
-  local index, loads = keys.subqueues(queue, priority), keys.loads(queue, priority)
+  local index = keys.subqueues(queue, priority)
+  local loads = keys.loads(queue, priority)
   local found = call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'WITHSCORES', 'LIMIT', '0', '2')
   local idle = found[1] and build_turn(queue, priority, found[1], found[2], 0)
   local entry, finish_time, passed_over = select_entry(loads, idle and 1 / idle.weight or math.huge)
@@ -376,7 +388,9 @@ end
 local function take_lagging_turn(queue, priority, subqueue)
   fair_share.clear_lagging(queue, priority, subqueue)
   local state = get_state(queue, priority, (ids.parse_subqueue(subqueue)))
-  state.finish_time, state.count, state.subqueue = get_finish_time(state), count_running(state), subqueue
+  state.finish_time = get_finish_time(state)
+  state.count = count_running(state)
+  state.subqueue = subqueue
   local is_unblocked = call('ZSCORE', keys.unblocked(queue, priority, state.tenant), subqueue)
   -- However many limits it waits for, a tenant runs one such job at a time. Its load is no criterion, because a
   -- tenant that fills the slots that the others leave idle is always far over its share.
@@ -389,7 +403,8 @@ end
 -- Return the earliest turn of a tenant that was passed over, if it is before the `usual` one and may start an exempt
 -- job. The arguments are the results of peek().
 local function find_exempt_turn(usual, entry)
-  local queue, priority = usual.queue, usual.priority
+  local queue = usual.queue
+  local priority = usual.priority
   local earliest = usual
   for _ = 1, constants.MAX_CANDIDATES do
     local finish_time, count, weight, tenant = entry:match('^(%S+) (%d+) (%S+) (.*)$')
@@ -434,7 +449,8 @@ end
 -- tenant is quiet: it runs nothing, and has all of its credit. See activate().
 local function get_first_finish_time(state, count)
   local tie_breaker = math.min(call('ZCARD', keys.subqueues(state.queue, state.priority)), TIE_RANGE - 1)
-  local latest, times = state.virtual_time - TIE_RANGE, state.share_by_time and get_run_times(state) or {}
+  local latest = state.virtual_time - TIE_RANGE
+  local times = state.share_by_time and get_run_times(state) or {}
   -- Until a job has ended, there is no mean. A credit of one stride keeps a new tenant ahead of those already served.
   local is_cold = state.share_by_time and not times.queue_mean
   local earliest = math.max(0, latest - (is_cold and compute_stride(state) or get_span(state, constants.CREDIT_JOBS)))
@@ -504,7 +520,9 @@ end
 -- Remove a tenant's main subqueue from the index. If the tenant `has_throttled` jobs, keep its weight and its turn.
 -- Otherwise each of those jobs would wait for a whole stride twice: on the limit's wait list, and again here.
 local function unlist(state, has_throttled)
-  local queue, priority, tenant = state.queue, state.priority, state.tenant
+  local queue = state.queue
+  local priority = state.priority
+  local tenant = state.tenant
   if has_throttled then
     local finish_time = get_finish_time(state)
     local turn = finish_time and ('%.0f %.0f'):format(finish_time, math.max(0, state.virtual_time - finish_time))
@@ -542,7 +560,9 @@ end
 -- caller must add the tenant's limit to the reservation. If this `is_last` of the tenant's jobs in the priority, also
 -- remove the tenant. Returns the stride.
 function fair_share.charge(turn, tag, is_last)
-  local queue, finish_time, stride = turn.queue, turn.finish_time, compute_stride(turn)
+  local queue = turn.queue
+  local finish_time = turn.finish_time
+  local stride = compute_stride(turn)
   local earliest = turn.virtual_time - get_span(turn, constants.CREDIT_JOBS)
   if finish_time > turn.virtual_time and not turn.subqueue then -- A lagging job is served ahead of its time.
     turn.virtual_time = finish_time - finish_time % TIE_RANGE
@@ -605,11 +625,14 @@ end
 
 -- Add a finished job to the moving averages. Returns by how much its stride exceeds the estimate of its fetch.
 local function record_run_time(state, reservation)
-  local times, run_time_ms = get_run_times(state), get_run_time_ms(reservation)
+  local times = get_run_times(state)
+  local run_time_ms = get_run_time_ms(reservation)
   local stride = compute_stride(state, run_time_ms)
-  local tenant_mean, queue_mean = smooth(times.tenant_mean, run_time_ms), smooth(times.queue_mean, run_time_ms)
+  local tenant_mean = smooth(times.tenant_mean, run_time_ms)
+  local queue_mean = smooth(times.queue_mean, run_time_ms)
   local delta = reservation.share_by_time and reservation.stride and stride - reservation.stride or 0
-  local mean_stride, last_turn = smooth(times.mean_stride, stride), (times.last_turn or 0) + delta
+  local mean_stride = smooth(times.mean_stride, stride)
+  local last_turn = (times.last_turn or 0) + delta
   local means = { state.tenant, tenant_mean, ids.ALL_TENANTS, queue_mean, MEAN_STRIDE, mean_stride }
   local by_jobs = reservation.share_by_jobs
   local recent = compute_recent(run_time_ms, by_jobs and run_time_ms or times.last_run_time, queue_mean)
@@ -632,7 +655,8 @@ end
 
 -- Stop counting a reserved job as running. If it has `started` in a queue that shares by time, charge its run time.
 function fair_share.end_job(reservation, started)
-  local queue, tenant = reservation.queue, ids.parse_subqueue(reservation.subqueue)
+  local queue = reservation.queue
+  local tenant = ids.parse_subqueue(reservation.subqueue)
   running.remove(ids.tenant_limit(queue, tenant), tenant, reservation.tag)
   if reservation.out_of_turn then
     call('HDEL', keys.state(queue), out_of_turn_field(tenant))
@@ -650,7 +674,8 @@ end
 local function build_running_turn(reservation)
   local tenant = ids.parse_subqueue(reservation.subqueue)
   local turn = get_state(reservation.queue, reservation.priority, tenant, reservation.weight)
-  turn.finish_time, turn.count = get_finish_time(turn) or get_first_finish_time(turn), count_running(turn) - 1
+  turn.finish_time = get_finish_time(turn) or get_first_finish_time(turn)
+  turn.count = count_running(turn) - 1
   if reservation.share_by_time and reservation.stride then -- As end_job() would do at a yield.
     turn.finish_time = turn.finish_time + compute_stride(turn, get_run_time_ms(reservation)) - reservation.stride
   end
@@ -677,7 +702,8 @@ end
 -- Charge the tenant of a running job one more turn, for a time slice. Not for a queue that shares by time.
 function fair_share.charge_time_slice(reservation)
   local turn = build_running_turn(reservation)
-  local finish_time, stride = turn.finish_time, compute_stride(turn)
+  local finish_time = turn.finish_time
+  local stride = compute_stride(turn)
   if finish_time > turn.virtual_time then
     call('HSET', keys.state(turn.queue), 'time:' .. turn.priority, finish_time - finish_time % TIE_RANGE)
   end

@@ -4,7 +4,9 @@
 -- Safe to repeat: an unchanged weight changes no finish time.
 local fair_share = require('fair_share')
 
-local queue, tenant, weight = ARGV[2], ARGV[3], tonumber(ARGV[4])
+local queue = ARGV[2]
+local tenant = ARGV[3]
+local weight = tonumber(ARGV[4])
 local old_strides = {}
 for priority = 0, constants.LAST_PRIORITY do
   old_strides[priority] = fair_share.get_stride(queue, priority, tenant)

@@ -31,7 +31,8 @@ local function redact(job)
   local envelope = messages.decode(jobs.get_message(job))
   envelope.properties[constants.EARLIER_RUNS_PROPERTY] = nil
   finished.strip(job, envelope, { 'task' })
-  failure.reason, failure.traceback = 'kept without its arguments, because of keep_failed=False', nil
+  failure.reason = 'kept without its arguments, because of keep_failed=False'
+  failure.traceback = nil
   failure.redacted = true
 end
 
@@ -94,7 +95,9 @@ function failed_jobs.add(reservation, job, failure, stats_entry)
     job.has_failed = failure.cause == models.FailureCause.REPORTED or nil
     return cancelled_jobs.add(job)
   end
-  local queue, worker_id, message = job.queue, reservations.parse_tag(job.tag), jobs.get_message(job)
+  local queue = job.queue
+  local worker_id = reservations.parse_tag(job.tag)
+  local message = jobs.get_message(job)
   budget.spend(message)
   if (stats_entry or '') ~= '' then
     stats.record(queue, stats_entry, job.subqueue)

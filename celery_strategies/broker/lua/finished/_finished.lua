@@ -115,7 +115,10 @@ function finished.strip(job, envelope, names)
   end
   local message = cjson.encode({ body = '', headers = headers, properties = properties })
   jobs.set_message(job, message)
-  job.unique, job.properties, job.merged, job.redelivered_at = nil, nil, nil, nil
+  job.unique = nil
+  job.properties = nil
+  job.merged = nil
+  job.redelivered_at = nil
   return #message + (job.runs and #cjson.encode(job.runs) or 0)
 end
 

@@ -58,7 +58,8 @@ local function add(job, state, settings, ended_at_ms)
   end
   job.size = finished.strip(job, envelope, names)
   job.kind = 'history'
-  job.cancelled, job.cancelled_at = nil, nil
+  job.cancelled = nil
+  job.cancelled_at = nil
   jobs.file(job, state, ended_at_ms)
   if state ~= models.RecordState.SUCCEEDED then
     call('ZADD', keys.history(queue), '0', job.member)

@@ -21,7 +21,9 @@ local retention = { KINDS = { 'history', 'evictable', 'protected' } }
 
 local TOTAL = ''
 -- The allocator rounds a size up by as much as a quarter. A job also has short fields, and members in sorted sets.
-local ROUNDING, BYTES_PER_JOB, BYTES_PER_QUEUE = 1.25, 1100, 1000
+local ROUNDING = 1.25
+local BYTES_PER_JOB = 1100
+local BYTES_PER_QUEUE = 1000
 
 -- Return the key of the sorted set with a queue's jobs of one kind. Its members are those of jobs.file().
 function retention.get_set(queue, kind)
@@ -55,7 +57,8 @@ local function get_limits()
   end
   local max_jobs, bytes, age = unpack(call('HMGET', keys.retention, 'max_jobs', 'max_bytes', 'max_age'))
   local used, maxmemory = memory.read()
-  local default_bytes, room = maxmemory and constants.MAX_FAILED_BYTES or constants.FALLBACK_FAILED_BYTES, math.huge
+  local default_bytes = maxmemory and constants.MAX_FAILED_BYTES or constants.FALLBACK_FAILED_BYTES
+  local room = math.huge
   if used and (maxmemory or 0) > 0 then
     local share = math.floor(constants.FAILED_SHARE * maxmemory)
     default_bytes = math.max(constants.MIN_FAILED_BYTES, math.min(default_bytes, share))
@@ -81,8 +84,10 @@ end
 -- Record that a queue's jobs of one kind have gained some payload bytes, after the change. With 0, this only repairs
 -- the totals, which may have been deleted from outside.
 function retention.record(queue, kind, delta)
-  local key, field = keys.kept_bytes(kind), kind .. '_bytes'
-  local count, bytes = call('ZCARD', retention.get_set(queue, kind)), 0
+  local key = keys.kept_bytes(kind)
+  local field = kind .. '_bytes'
+  local count = call('ZCARD', retention.get_set(queue, kind))
+  local bytes = 0
   if count > 0 then
     bytes = estimate(math.max(0, retention.add_bytes(queue, kind, delta)), count)
   else
@@ -140,7 +145,8 @@ function retention.find_surplus(queue, max_history)
   elseif is_outdated(queue, 'evictable') then
     return queue, 'evictable'
   end
-  local totals, total = {}, 0
+  local totals = {}
+  local total = 0
   for _, kind in ipairs(retention.KINDS) do
     totals[kind] = get_total(kind)
     total = total + totals[kind]

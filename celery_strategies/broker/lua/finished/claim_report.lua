@@ -6,8 +6,10 @@
 local failed_jobs = require('failed_jobs')
 local jobs = require('jobs')
 
-local now, claim_ms = tonumber(ARGV[2]), tonumber(ARGV[3])
-local MAX_ATTEMPTS, BATCH_SIZE = 10, 100
+local now = tonumber(ARGV[2])
+local claim_ms = tonumber(ARGV[3])
+local MAX_ATTEMPTS = 10
+local BATCH_SIZE = 100
 
 for i = 4, #ARGV do
   local key = keys.unreported(ARGV[i])

@@ -175,7 +175,8 @@ end
 -- They have equal scores, so jobs are sorted by their time in microseconds, and equal times by arrival.
 function jobs.file(job, state, time_ms)
   -- format() would end the reference at its zero byte.
-  job.state, job.member = state, ('%018.0f:%s '):format(1000 * math.max(0, time_ms), get_stamp()) .. job.ref
+  job.state = state
+  job.member = ('%018.0f:%s '):format(1000 * math.max(0, time_ms), get_stamp()) .. job.ref
   call('ZADD', jobs.get_set(job.queue, state), '0', job.member)
   call('ZADD', keys.by_tenant(job.queue), '0', get_tenant_member(job))
   jobs.save(job)

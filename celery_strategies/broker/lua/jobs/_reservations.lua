@@ -77,7 +77,8 @@ end
 -- Make a heartbeat ask for refresh_reservations.lua when the first of a reservation's limit durations has passed.
 function reservations.plan_refresh(reservation)
   for _, limit_id in ipairs(reservation.limit_expiry and reservation.limits or {}) do
-    local key, expiry = keys.worker((reservations.parse_tag(reservation.tag))), reservation.limit_expiry[limit_id]
+    local key = keys.worker((reservations.parse_tag(reservation.tag)))
+    local expiry = reservation.limit_expiry[limit_id]
     if expiry and expiry < (tonumber(call('HGET', key, 'refresh_at')) or math.huge) then
       call('HSET', key, 'refresh_at', expiry)
     end
@@ -98,7 +99,8 @@ end
 function reservations.get_job(reservation)
   local job = jobs.resolve(reservation.job, reservation.queue, reservation.priority)
   if job and (job.tag or reservation.tag) == reservation.tag then
-    job.tag, job.subqueue = reservation.tag, reservation.subqueue
+    job.tag = reservation.tag
+    job.subqueue = reservation.subqueue
     return job
   end
 end

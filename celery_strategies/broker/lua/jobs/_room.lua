@@ -13,12 +13,15 @@ local queues = require('queues')
 
 local room = {}
 
--- About how much more memory a scheduled job takes than its message in Kombu's list, and than a sorted job.
-local RECORD_BYTES, SCHEDULING_BYTES = 1000, 400
+-- About how much more memory a scheduled job takes than its message in Kombu's list.
+local RECORD_BYTES = 1000
+-- About how much more memory a scheduled job takes than a sorted job.
+local SCHEDULING_BYTES = 400
 -- About what a server with workers takes without any data.
 local SERVER_BYTES = 3000000
 -- A new cap allows records for this share of the free memory, and at least this many.
-local FREE_SHARE, MIN_RECORDS = 0.1, 10
+local FREE_SHARE = 0.1
+local MIN_RECORDS = 10
 -- Up to this share of `maxmemory`, a cap is always raised for an idle slot.
 local IDLE_SLOT_SHARE = 0.9
 -- Memory is measured once for this many new records, because that takes as long as making one.

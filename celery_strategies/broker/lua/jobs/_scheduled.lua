@@ -16,7 +16,8 @@ end
 -- number removed, and the due time (ms) of the next job: math.huge if there is none, nil if the batch or the byte
 -- budget ran out first.
 function scheduled.drain(queue, until_ms, batch_size, place)
-  local key, count = keys.scheduled(queue), 0
+  local key = keys.scheduled(queue)
+  local count = 0
   while count < batch_size and budget.has_remaining() do
     local member = call('ZRANGE', key, '0', '0')[1]
     if not member then

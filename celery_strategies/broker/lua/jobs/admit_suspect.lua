@@ -6,7 +6,8 @@
 -- Safe to repeat: a job that was admitted is admitted again.
 local reservations = require('reservations')
 
-local reservation, max_deliveries = reservations.find(ARGV[2]), tonumber(ARGV[3])
+local reservation = reservations.find(ARGV[2])
+local max_deliveries = tonumber(ARGV[3])
 if not reservation then
   return 0
 end

@@ -22,7 +22,8 @@ for i = 4, #ARGV do
     break
   end
   for _, job in ipairs(ARGV[2] == '1' and jobs.find(ARGV[i]) or { jobs.get(ARGV[i]) }) do
-    local record, message = call('HGET', keys.records, job.ref), prepare(jobs.get_message(job))
+    local record = call('HGET', keys.records, job.ref)
+    local message = prepare(jobs.get_message(job))
     reply[#reply + 1], reply[#reply + 2], reply[#reply + 3] = job.ref, record, message
     budget.spend(record)
   end

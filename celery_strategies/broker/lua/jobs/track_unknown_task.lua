@@ -5,7 +5,9 @@
 local jobs = require('jobs')
 local reservations = require('reservations')
 
-local reservation, quoted_name, grace_ms = reservations.find(ARGV[2]), ARGV[3], tonumber(ARGV[4])
+local reservation = reservations.find(ARGV[2])
+local quoted_name = ARGV[3]
+local grace_ms = tonumber(ARGV[4])
 -- How many of the queue's workers are asked.
 local MAX_SAMPLED_WORKERS = 200
 

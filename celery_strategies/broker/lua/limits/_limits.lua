@@ -17,8 +17,10 @@ local RATE_TOLERANCE_MS = 100
 local MAX_DEBT_MS = 3650 * clock.DAY_MS
 -- For how long a keyed limit's hash outlasts its rate or pause, so that a key in steady use keeps its total cost.
 local IDLE_GRACE_MS = 30000
--- For how long a free place is kept, and for how long none is after one was kept in vain. See keep_place().
-local KEEP_MS, KEEP_AGAIN_MS = 10000, 120000
+-- For how long a free place is kept. See keep_place().
+local KEEP_MS = 10000
+-- For how long no place is kept after one was kept in vain.
+local KEEP_AGAIN_MS = 120000
 -- For how long a free slot may take to fetch. See hand_over().
 local HAND_OVER_MS = 100
 -- Those that review_expiry() needs come first.
@@ -220,9 +222,9 @@ function limits.release(limit_id, reservation, started)
   if limit_id == ids.tenant_limit(reservation.queue, tenant) then
     fair_share.end_job(reservation, started)
     hand_over(ids.overall_limit(tenant), tenant, reservation.queue)
-    for _, each in ipairs({ limit_id, ids.overall_limit(tenant) }) do
-      if call('EXISTS', keys.blocked_queues(each)) == 1 then
-        limits.mark_changed(each)
+    for _, affected_id in ipairs({ limit_id, ids.overall_limit(tenant) }) do
+      if call('EXISTS', keys.blocked_queues(affected_id)) == 1 then
+        limits.mark_changed(affected_id)
       end
     end
   else
@@ -237,7 +239,8 @@ end
 --   the task limit      The next free place is kept for the job's queue. Otherwise the tenants of queues with free
 --                       slots would take every place.
 function limits.keep_place(limit_id, queue, exhausted)
-  local key, state = keys.limit(limit_id), limits.get_state(limit_id)
+  local key = keys.limit(limit_id)
+  local state = limits.get_state(limit_id)
   local was_in_vain = math.abs(clock.now_ms - (call('HGET', key, 'kept_until') or 0)) < KEEP_AGAIN_MS
   if exhausted ~= limit_id then
     call('HSET', key, 'head_start', 0)
@@ -255,7 +258,8 @@ local function unblock_waiters(limit_id)
   local blocked_queues = call('SMEMBERS', keys.blocked_queues(limit_id))
   -- The rule of an overall limit depends on the options of each queue, which are usually equal.
   local is_overall = blocked_queues[1] and ids.parse_limit(limit_id) == 'overall'
-  local all_options, states = is_overall and call('HMGET', keys.queues, unpack(blocked_queues)) or {}, {}
+  local all_options = is_overall and call('HMGET', keys.queues, unpack(blocked_queues)) or {}
+  local states = {}
   local head_start, first_queue
   for i, queue in ipairs(blocked_queues) do
     local options = all_options[i] or false

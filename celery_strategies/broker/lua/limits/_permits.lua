@@ -16,7 +16,8 @@ local running = require('running')
 local permits = {}
 
 -- For how long a job may keep a permit from one that could start: if it is held back, or if it only lacks a slot.
-local HELD_BACK_MS, CROWDED_OUT_MS = 10000, 3600000
+local HELD_BACK_MS = 10000
+local CROWDED_OUT_MS = 3600000
 -- How many of a queue's waiters are asked whether they could start.
 local MAX_WAITERS = 20
 
@@ -24,7 +25,9 @@ local MAX_WAITERS = 20
 -- Returns nil if the job has no permits, or no state to resume from.
 function permits.keep(reservation, is_delayed)
   local tenant = ids.parse_subqueue(reservation.subqueue)
-  local owner, kept, others = ids.resume_limit(reservation.queue, reservation.tag), {}, {}
+  local owner = ids.resume_limit(reservation.queue, reservation.tag)
+  local kept = {}
+  local others = {}
   for _, limit_id in ipairs(reservation.has_state and reservation.limits or {}) do
     local state = ids.parse_limit(limit_id) == 'task' and limits.get_state(limit_id)
     -- In a deploy, a limit may have no rule for a while: see limit_rules.drop_if_orphaned().
@@ -70,7 +73,8 @@ end
 -- Free the permits of such a subqueue, and return its entry with those that the job still had.
 function permits.free(queue, subqueue)
   local tenant, owner = ids.parse_subqueue(subqueue)
-  local entry, freed = get_entry(queue, owner) or {}, {}
+  local entry = get_entry(queue, owner) or {}
+  local freed = {}
   for _, limit_id in ipairs(entry.limits or {}) do
     freed[#freed + 1] = free(limit_id, tenant, owner, entry) and limit_id or nil
   end
@@ -81,7 +85,9 @@ end
 
 -- Give the result of free() to the new reservation of the same job. No rate is charged again.
 function permits.restore(reservation, tag, entry)
-  reservation.limits, reservation.costs, reservation.has_state = reservation.limits or {}, {}, true
+  reservation.limits = reservation.limits or {}
+  reservation.costs = {}
+  reservation.has_state = true
   reservation.waits = entry.waits
   for _, limit_id in ipairs(entry.limits) do
     running.add(limit_id, ids.parse_subqueue(reservation.subqueue), tag)

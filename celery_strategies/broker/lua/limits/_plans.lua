@@ -76,7 +76,8 @@ end
 function plans.sweep()
   local entries = call('HRANDFIELD', keys.plans, SWEEP_SIZE, 'WITHVALUES')
   for i = 1, #entries, 2 do
-    local limit_id, seen_at = ids.overall_limit(entries[i]), (commands.decode(entries[i + 1], keys.plans) or {}).seen_at
+    local limit_id = ids.overall_limit(entries[i])
+    local seen_at = (commands.decode(entries[i + 1], keys.plans) or {}).seen_at
     local is_old = seen_at and clock.now_ms - seen_at > RETENTION_MS
     if is_old and require('running').count(limit_id) + call('EXISTS', keys.blocked_queues(limit_id)) == 0 then
       call('HDEL', keys.plans, entries[i])

@@ -19,7 +19,8 @@ local PRIORITY_SCALE = 1e14
 -- The virtual time of about a billion jobs. A time that reaches twice this is rebased: it goes back by whole periods.
 local PERIOD = 1e13
 -- The virtual time that one job costs at weight 1, and at most.
-local DEFAULT_STEP, MAX_STEP = 10080, 1e7
+local DEFAULT_STEP = 10080
+local MAX_STEP = 1e7
 -- How many waiters with running jobs are compared for one free place.
 local MAX_COMPARED = 64
 -- If no slot fetches an unblocked waiter within this time, the next one is unblocked too. A tenant that is passed over
@@ -27,7 +28,8 @@ local MAX_COMPARED = 64
 local UNBLOCK_DELAY_MS = 100
 -- A cost counts as one job for each STEP_MS that it takes to accrue, up to an hour. The virtual time thus grows at the
 -- same pace whatever the unit.
-local STEP_MS, MAX_STEPS = 100, 36000
+local STEP_MS = 100
+local MAX_STEPS = 36000
 -- See give_head_start().
 local MAX_HEAD_START_MS = 1000
 
@@ -112,7 +114,8 @@ end
 -- tenant's latest position. A tenant that was passed over, or has been refunded, may make up some turns.
 function wait_lists.join(queue, priority, subqueue)
   local tenant, limit_id = ids.parse_subqueue(subqueue)
-  local virtual_time, field = get_time(limit_id, priority), latest_field(priority, tenant)
+  local virtual_time = get_time(limit_id, priority)
+  local field = latest_field(priority, tenant)
   local latest_queue, refund = unpack(call('HMGET', keys.limit(limit_id), field, 'refund'))
   -- The fraction breaks ties in order of arrival, and a subqueue keeps it from one job to the next.
   local previous = get_position(queue, priority, subqueue)
@@ -121,7 +124,8 @@ function wait_lists.join(queue, priority, subqueue)
     previous = latest_queue and get_position(latest_queue, priority, subqueue) or previous
     set_field(limit_id, field, queue)
   end
-  local step, lag = get_step(queue, priority, tenant, limit_id), virtual_time - math.floor(previous or virtual_time)
+  local step = get_step(queue, priority, tenant, limit_id)
+  local lag = virtual_time - math.floor(previous or virtual_time)
   local turns = lag > 0 and constants.CATCH_UP_TURNS * math.max(1, running.count(limit_id), tonumber(refund) or 0) or 0
   set_position(limit_id, queue, priority, subqueue, virtual_time - math.min(lag, turns * step) + step + tie_breaker)
 end
@@ -225,15 +229,20 @@ end
 -- Return the index of the first waiter whose tenant is not passed over, judged by its running jobs of a limit. Only the
 -- highest priority is searched. `queue_names` has the queue of each waiter, or a single one for all.
 local function select_by_load(limit_id, waiters, queue_names)
-  local best, loads, level = 1, {}, math.huge
+  local best = 1
+  local loads = {}
+  local level = math.huge
   for i, waiter in ipairs(waiters) do
     local priority, subqueue = ids.parse_waiter(waiter)
     if #waiters == 1 or priority ~= ids.parse_waiter(waiters[1]) then
       break
     end
-    local tenant, queue = ids.parse_subqueue(subqueue), queue_names[i] or queue_names[1]
-    local count, weight = running.count_tenant(limit_id, tenant), fair_share.get_weight(queue, priority, tenant)
-    loads[i], level = count / weight, math.min(level, (count + 1) / weight)
+    local tenant = ids.parse_subqueue(subqueue)
+    local queue = queue_names[i] or queue_names[1]
+    local count = running.count_tenant(limit_id, tenant)
+    local weight = fair_share.get_weight(queue, priority, tenant)
+    loads[i] = count / weight
+    level = math.min(level, (count + 1) / weight)
     while best < i and fair_share.is_passed_over(loads[best], level) do
       best = best + 1
     end
@@ -255,7 +264,8 @@ end
 -- unblocked set, and is served in the tenant's turn. Returns false if the wait list was empty. The limit's `state` must
 -- have capacity. Calls prune(), and sets the limit's timer if waiters remain.
 function wait_lists.unblock_next(limit_id, queue, state)
-  local key, waiter = keys.wait_list(queue, limit_id), get_next(limit_id, queue, state)
+  local key = keys.wait_list(queue, limit_id)
+  local waiter = get_next(limit_id, queue, state)
   if waiter then
     call('ZREM', key, waiter)
   end
@@ -280,15 +290,22 @@ end
 
 -- Return the queue whose next waiter goes first, as if all were on one list, or nil if none of them has a tenant.
 local function select_queue(limit_id, state, blocked_queues)
-  local waiters, queue_names, scores, has_tenants = {}, {}, {}, false
+  local waiters = {}
+  local queue_names = {}
+  local scores = {}
+  local has_tenants = false
   for _, queue in ipairs(blocked_queues) do
-    local waiter, i = get_next(limit_id, queue, state), #waiters + 1
+    local waiter = get_next(limit_id, queue, state)
+    local i = #waiters + 1
     if waiter then
       scores[queue] = tonumber(call('ZSCORE', keys.wait_list(queue, limit_id), waiter))
       while i > 1 and scores[queue] < scores[queue_names[i - 1]] do
-        waiters[i], queue_names[i], i = waiters[i - 1], queue_names[i - 1], i - 1
+        waiters[i] = waiters[i - 1]
+        queue_names[i] = queue_names[i - 1]
+        i = i - 1
       end
-      waiters[i], queue_names[i] = waiter, queue
+      waiters[i] = waiter
+      queue_names[i] = queue
       has_tenants = has_tenants or ids.parse_subqueue(select(2, ids.parse_waiter(waiter))) ~= ids.NO_TENANT
     end
   end
@@ -301,7 +318,8 @@ end
 -- The head start is brief. It lasts while a rate can save up its units, or while a free slot is about to fetch.
 -- Returns when it ends, or nil if there is none. If it begins now, also returns the waiter's queue.
 function wait_lists.give_head_start(limit_id, state, blocked_queues)
-  local now, queue = clock.now_ms, nil
+  local now = clock.now_ms
+  local queue = nil
   local is_contested = #blocked_queues > 1 or state.has_costs
   if not state.head_start and is_contested and state.has_rule and ids.parse_limit(limit_id) == 'task' then
     queue = select_queue(limit_id, state, blocked_queues)

@@ -6,7 +6,9 @@
 local limit_rules = require('limit_rules')
 local queues = require('queues')
 
-local limit_id, until_ms, task = ARGV[2], ARGV[3], ARGV[4]
+local limit_id = ARGV[2]
+local until_ms = ARGV[3]
+local task = ARGV[4]
 local _, queue = ids.parse_limit(limit_id)
 if queue then
   queues.enable_limits(queue)

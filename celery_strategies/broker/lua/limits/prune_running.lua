@@ -4,7 +4,8 @@
 --   first)
 -- Returns: {the next cursor, which is 0 after the last batch; the number of jobs removed}
 -- Safe to repeat: the result depends only on the reservations and the time.
-local interval_ms, cursor = ARGV[2], ARGV[3]
+local interval_ms = ARGV[2]
+local cursor = ARGV[3]
 if cursor == '0' and interval_ms ~= '0' and not call('SET', keys.running_pruned, 1, 'NX', 'PX', interval_ms) then
   return { '0', 0 }
 end

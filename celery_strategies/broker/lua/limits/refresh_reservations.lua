@@ -8,8 +8,10 @@ local queues = require('queues')
 local reservations = require('reservations')
 local running = require('running')
 
-local worker_id, worker_key = ARGV[2], keys.worker(ARGV[2])
-local has_rule_cache, corrections = {}, 0
+local worker_id = ARGV[2]
+local worker_key = keys.worker(ARGV[2])
+local has_rule_cache = {}
+local corrections = 0
 
 -- Return whether the queue of a reserved job has a rule for it.
 local function has_queue_rule(reservation)
@@ -24,14 +26,17 @@ end
 -- Drop expired limits from a reservation, and add newly applicable ones. Saves the reservation if it has changed, and
 -- returns the ids of the limits that it now holds.
 local function refresh_limits(reservation)
-  local limit_ids, held, is_changed = {}, {}, false
+  local limit_ids = {}
+  local held = {}
+  local is_changed = false
   for _, limit_id in ipairs(reservation.limits or {}) do
     held[limit_id] = true
     if clock.now_ms < ((reservation.limit_expiry or {})[limit_id] or math.huge) then
       limit_ids[#limit_ids + 1] = limit_id
     else
       limits.release(limit_id, reservation, true)
-      is_changed, corrections = true, corrections + 1
+      is_changed = true
+      corrections = corrections + 1
     end
   end
   local queue_limit = ids.queue_limit(reservation.queue)

@@ -4,7 +4,8 @@
 -- Safe to repeat: the second call finds no pause.
 local limit_rules = require('limit_rules')
 
-local limit_id, task = ARGV[2], ARGV[3]
+local limit_id = ARGV[2]
+local task = ARGV[3]
 call('ZREM', keys.paused_tasks, task)
 limit_rules.resume(limit_id)
 limit_rules.end_delays(limit_id)

@@ -8,8 +8,11 @@ local limits = require('limits')
 local reservations = require('reservations')
 local wait_lists = require('wait_lists')
 
-local reservation, limit_id, cost = reservations.find(ARGV[2]), ARGV[3], tonumber(ARGV[4])
-local job, state = reservation and reservations.get_job(reservation), limits.get_state(limit_id)
+local reservation = reservations.find(ARGV[2])
+local limit_id = ARGV[3]
+local cost = tonumber(ARGV[4])
+local job = reservation and reservations.get_job(reservation)
+local state = limits.get_state(limit_id)
 local paid = job and job.costs and job.costs[limit_id]
 if paid and state.interval_ms > 0 then
   local surplus = wait_lists.to_jobs(state, paid) - wait_lists.to_jobs(state, cost)

@@ -9,13 +9,16 @@ local slots = {}
 
 -- Count the slots that serve a queue, or with nil any queue with tenants. Stores the total and returns it.
 local function count(queue)
-  local total, is_counted = 0, {}
+  local total = 0
+  local is_counted = {}
   for _, name in ipairs(queue and { queue } or call('HKEYS', keys.queues)) do
-    local consumers, is_included = keys.consumers(name), queue or (queues.get_options(name) or {}).tenant_header
+    local consumers = keys.consumers(name)
+    local is_included = queue or (queues.get_options(name) or {}).tenant_header
     local highest = is_included and call('ZREVRANGE', consumers, 0, 0, 'WITHSCORES')[2]
     for _, worker_id in ipairs(highest and call('ZRANGEBYSCORE', consumers, highest, highest) or {}) do
       if not is_counted[worker_id] then
-        total, is_counted[worker_id] = total + (tonumber(call('HGET', keys.worker(worker_id), 'slots')) or 0), true
+        total = total + (tonumber(call('HGET', keys.worker(worker_id), 'slots')) or 0)
+        is_counted[worker_id] = true
       end
     end
   end

@@ -44,7 +44,8 @@ end
 
 -- Return a consumer of a queue that has a priority above the given one and a recent heartbeat, or nil.
 function workers.find_preferred_consumer(queue, consumer_priority)
-  local key, lowest = keys.consumers(queue), '(' .. consumer_priority
+  local key = keys.consumers(queue)
+  local lowest = '(' .. consumer_priority
   for _, consumer in ipairs(call('ZREVRANGEBYSCORE', key, '+inf', lowest, 'LIMIT', 0, MAX_CANDIDATES)) do
     if workers.has_recent_heartbeat(consumer) then
       return consumer

@@ -41,7 +41,8 @@ end
 -- Delete Kombu's lists of a queue's `priorities` (a string of digits), and up to `batch_size` of its scheduled jobs and
 -- the jobs in its subqueues. Returns the number of jobs deleted.
 function backlog.delete_batch(queue, priorities, batch_size)
-  local listed, count = 0, scheduled.drain(queue, math.huge, batch_size, delete)
+  local listed = 0
+  local count = scheduled.drain(queue, math.huge, batch_size, delete)
   for priority = 0, constants.LAST_PRIORITY do
     local list = keys.kombu_list(queue, priority)
     local length = priorities:find(priority) and commands.call_list('LLEN', list)

@@ -12,7 +12,8 @@ local classifier = {}
 
 -- Small messages are read this many at a time. Their size is unknown until then, so a call may read, but not move, as
 -- many large ones beyond its byte budget.
-local MAX_READ, MAX_SMALL_BYTES = 32, 10000
+local MAX_READ = 32
+local MAX_SMALL_BYTES = 10000
 
 -- Return the result of plans.read(). Loads that module only for a tenant's message that has the header.
 local function read_plan(tenant, envelope, options, earlier, is_due)
@@ -41,7 +42,8 @@ end
 
 -- Push a batch's references, record their weights and limits, list new tenants in the index, and empty the batch.
 local function flush(batch)
-  local queue, priority = batch.queue, batch.priority
+  local queue = batch.queue
+  local priority = batch.priority
   for _, list in ipairs(batch.lists) do
     local tenant = list.tenant
     fair_share.record_weight(queue, priority, tenant, list.weight, list.is_weight_old)
@@ -56,12 +58,14 @@ local function flush(batch)
       require('plans').record(tenant, list.plan, batch.options)
     end
   end
-  batch.lists, batch.by_tenant = {}, {}
+  batch.lists = {}
+  batch.by_tenant = {}
 end
 
 -- Add a message to a batch. A retry that returns to its ordered sequence is pushed to the front at once.
 local function add(batch, message)
-  local queue, priority = batch.queue, batch.priority
+  local queue = batch.queue
+  local priority = batch.priority
   local envelope = messages.decode(message)
   local tenant, weight, retried_in = messages.read_headers(envelope, batch.options)
   local job = jobs.create(queue, priority, message, envelope)
@@ -69,7 +73,9 @@ local function add(batch, message)
     batch.cancelled = batch.cancelled + 1
     return cancelled_jobs.add(job)
   end
-  job.state, job.subqueue, job.unsorted = models.RecordState.QUEUED, tenant, not batch.options.tenant_header or nil
+  job.state = models.RecordState.QUEUED
+  job.subqueue = tenant
+  job.unsorted = not batch.options.tenant_header or nil
   jobs.save(job)
   local is_returning = retried_in and retried_in == ids.sequence(queue, priority, tenant)
   if is_returning and queues.keeps_order(batch.options, tenant) then
@@ -88,7 +94,8 @@ local function add(batch, message)
   list[#list + 1] = job.ref
   local is_old = weight and messages.has_old_headers(envelope)
   if weight and not (is_old and list.weight) then
-    list.weight, list.is_weight_old = weight, is_old
+    list.weight = weight
+    list.is_weight_old = is_old
   end
   list.plan = read_plan(tenant, envelope, batch.options, list.plan)
 end
@@ -101,15 +108,18 @@ end
 -- Add up to `limit` of the oldest messages of one of Kombu's lists to a batch, and return their number. Reads them in
 -- chunks, which grow while the messages are small. Stops early when the byte budget is spent.
 local function fill_batch(batch, list, limit)
-  local count, size = 0, 1
+  local count = 0
+  local size = 1
   repeat
-    local first, last = from_end(math.min(count + size, limit)), from_end(count + 1)
+    local first = from_end(math.min(count + size, limit))
+    local last = from_end(count + 1)
     local chunk = commands.call_list('LRANGE', list, first, last) or {}
     size = math.min(2 * size, MAX_READ)
     for i = #chunk, 1, -1 do -- The oldest message is the last.
       local message = chunk[i]
       add(batch, message)
-      count, size = count + 1, #message > MAX_SMALL_BYTES and 1 or size
+      count = count + 1
+      size = #message > MAX_SMALL_BYTES and 1 or size
       budget.spend(message)
       if not budget.has_remaining() then
         return count
@@ -148,10 +158,13 @@ end
 -- Put a job that has come due before its tenant's backlog, or behind that if its order matters. With `for_kombu`, or if
 -- the record says so, put it at the back of Kombu's list. So too if stock workers need it: see _stock.lua.
 function classifier.enqueue_due(job, for_kombu)
-  local queue, options, message = job.queue, queues.get_options(job.queue) or {}, jobs.get_message(job)
+  local queue = job.queue
+  local options = queues.get_options(job.queue) or {}
+  local message = jobs.get_message(job)
   local envelope = messages.decode(message)
   local tenant, weight = messages.read_headers(envelope, options)
-  local is_ordered, is_plain = queues.keeps_order(options, tenant), not options.tenant_header
+  local is_ordered = queues.keeps_order(options, tenant)
+  local is_plain = not options.tenant_header
   local size = is_plain and tonumber(call('HGET', keys.state(queue), 'size'))
   local list = keys.kombu_list(queue, job.priority)
   -- Earlier jobs of an ordered sequence may be in Kombu's list, or on their way there.

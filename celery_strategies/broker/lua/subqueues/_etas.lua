@@ -18,7 +18,8 @@ local BATCH_SIZE = 100
 -- Return the ETA in an envelope if all that a slot would do now is to schedule the job, else nil.
 local function get_eta(envelope, now_ms)
   local headers = envelope.headers
-  local eta_ms, expires = messages.parse_time(headers.eta), headers.expires or cjson.null
+  local eta_ms = messages.parse_time(headers.eta)
+  local expires = headers.expires or cjson.null
   if not eta_ms or eta_ms <= now_ms or expires ~= cjson.null and (messages.parse_time(expires) or 0) <= now_ms then
     return nil
   end
@@ -34,7 +35,9 @@ end
 -- Return the next message in the place from which a reserved job has come, and its record if it has one. Returns nil
 -- for the last job of a subqueue, so that no subqueue has to leave the index.
 local function peek(reservation)
-  local queue, priority, subqueue = reservation.queue, reservation.priority, reservation.subqueue
+  local queue = reservation.queue
+  local priority = reservation.priority
+  local subqueue = reservation.subqueue
   if not subqueue then
     return commands.call_list('LINDEX', keys.kombu_list(queue, priority), -1)
   end

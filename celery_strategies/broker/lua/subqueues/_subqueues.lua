@@ -156,10 +156,15 @@ end
 -- Add references to the back of a subqueue, or with `placement.front` one to the front. With `placement.due`, that is
 -- among the due jobs. Returns whether that part of the subqueue was empty. Counts and registers nothing.
 function subqueues.insert(queue, priority, subqueue, refs, placement)
-  local key, step = keys.jobs(queue, priority, subqueue), placement.front and -1 or 1
-  local min, max, start = DUE_BELOW, '+inf', 0
+  local key = keys.jobs(queue, priority, subqueue)
+  local step = placement.front and -1 or 1
+  local min = DUE_BELOW
+  local max = '+inf'
+  local start = 0
   if placement.due then
-    min, max, start = '-inf', DUE_BELOW, 2 * DUE_BELOW
+    min = '-inf'
+    max = DUE_BELOW
+    start = 2 * DUE_BELOW
   end
   local neighbour = placement.front and call('ZRANGEBYSCORE', key, min, max, 'WITHSCORES', 'LIMIT', '0', '1')
     or call('ZREVRANGEBYSCORE', key, max, min, 'WITHSCORES', 'LIMIT', '0', '1')
@@ -174,8 +179,11 @@ end
 -- Add a job to a subqueue, and save its record. `placement` is as for insert(), and may have `weight` (the message's
 -- weight header). Also counts the job, enables the queue's subqueues and calls register().
 function subqueues.push(job, subqueue, placement)
-  local queue, priority = job.queue, job.priority
-  job.state, job.subqueue, job.tag = models.RecordState.QUEUED, subqueue, nil
+  local queue = job.queue
+  local priority = job.priority
+  job.state = models.RecordState.QUEUED
+  job.subqueue = subqueue
+  job.tag = nil
   jobs.save(job)
   subqueues.insert(queue, priority, subqueue, { job.ref }, placement)
   subqueues.adjust_size(queue, 1, priority, subqueue)
@@ -205,7 +213,9 @@ function subqueues.return_to_kombu(job, front)
   if not this_call.uses_outbox then
     return subqueues.push_to_kombu(job, jobs.get_message(job), front)
   end
-  job.state, job.front, job.tag = models.RecordState.OUTBOX, front, nil
+  job.state = models.RecordState.OUTBOX
+  job.front = front
+  job.tag = nil
   jobs.save(job)
   call('RPUSH', keys.outbox, job.ref)
 end

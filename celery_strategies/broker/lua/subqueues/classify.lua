@@ -6,10 +6,13 @@ local classifier = require('classifier')
 local queues = require('queues')
 local room = require('room')
 
-local worker_id, queue, batch_size = ARGV[2], ARGV[3], tonumber(ARGV[4])
+local worker_id = ARGV[2]
+local queue = ARGV[3]
+local batch_size = tonumber(ARGV[4])
 local LEASE_MS = 3000
 
-local options, lease_key = queues.get_options(queue), keys.classifier(queue)
+local options = queues.get_options(queue)
+local lease_key = keys.classifier(queue)
 local needs_lease = worker_id ~= ''
 if not options or not options.tenant_header then
   return 0

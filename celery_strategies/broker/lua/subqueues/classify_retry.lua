@@ -19,7 +19,8 @@ local options = reservation and reservation.ordered and queues.get_options(reser
 if not options or queues.is_rolled_back(reservation.queue) then
   return { 0, 0, 0 }
 end
-local queue, priority = reservation.queue, reservation.priority
+local queue = reservation.queue
+local priority = reservation.priority
 local list = keys.kombu_list(queue, priority)
 local length = commands.call_list('LLEN', list) or 0
 if room.count_allowed(queue) >= math.min(length, BATCH_SIZE) then

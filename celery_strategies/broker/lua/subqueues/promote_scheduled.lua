@@ -9,7 +9,8 @@ local GROUP_SIZE = 16
 
 local candidates = {}
 for first = 4, #ARGV, GROUP_SIZE do
-  local group, group_keys = { unpack(ARGV, first, math.min(first + GROUP_SIZE - 1, #ARGV)) }, {}
+  local group = { unpack(ARGV, first, math.min(first + GROUP_SIZE - 1, #ARGV)) }
+  local group_keys = {}
   for i, queue in ipairs(group) do
     group_keys[2 * i - 1], group_keys[2 * i] = keys.timers(queue), keys.scheduled(queue)
   end
@@ -32,7 +33,8 @@ local workers = require_lazily('workers')
 
 this_call.caller_promotes = true
 
-local worker_time_ms, worker_id = tonumber(ARGV[2]), ARGV[3]
+local worker_time_ms = tonumber(ARGV[2])
+local worker_id = ARGV[3]
 -- Plans of two workers that differ by no more than this are for the same time.
 local PLAN_TOLERANCE_MS = 10
 -- How much later than a queue's promoter its other workers call, in case the promoter has died.
@@ -100,7 +102,8 @@ local function plan_call(queue, delay_ms)
   if worker_id == '' or delay_ms <= 0 or delay_ms > MAX_PLAN_MS then
     return delay_ms
   end
-  local key, due_ms = keys.promoter(queue), clock.now_ms + math.ceil(delay_ms)
+  local key = keys.promoter(queue)
+  local due_ms = clock.now_ms + math.ceil(delay_ms)
   local planned_ms, promoter = (call('GET', key) or ''):match('^(%d+) (.*)$')
   planned_ms = tonumber(planned_ms) or 0
   -- A plan for a time that has passed is void. Its worker may have called already, and found nothing more to plan.

@@ -5,7 +5,8 @@
 -- Safe to repeat: the counter depends only on the subqueues.
 local subqueues = require('subqueues')
 
-local queue, actual = ARGV[2], 0
+local queue = ARGV[2]
+local actual = 0
 for priority = 0, constants.LAST_PRIORITY do
   for _, subqueue in ipairs(call('ZRANGE', keys.subqueues(queue, priority), 0, -1)) do
     actual = actual + subqueues.get_length(queue, priority, subqueue)

@@ -12,7 +12,9 @@ local messages = require('messages')
 local stock = require('stock')
 
 -- A small server keeps fewer ids. Running workers still know the others, as in Celery.
-local MEMORY_SHARE, ID_BYTES, MIN_IDS = 0.1, 150, 1000
+local MEMORY_SHARE = 0.1
+local ID_BYTES = 150
+local MIN_IDS = 1000
 -- How many of a list's newest messages are searched. Older ones are told from new jobs by their time.
 local SEARCH_DEPTH = 100
 

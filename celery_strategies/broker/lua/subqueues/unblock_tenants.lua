@@ -10,7 +10,8 @@ local queues = require('queues')
 local subqueues = require('subqueues')
 local wait_lists = require('wait_lists')
 
-local queue, priority = ARGV[2], ARGV[3]
+local queue = ARGV[2]
+local priority = ARGV[3]
 local options = queues.get_options(queue) or {}
 
 -- Unblock a tenant's main subqueue, unless it must wait for the tenant's limit or behind a throttled job. In the first

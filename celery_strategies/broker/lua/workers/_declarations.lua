@@ -11,14 +11,16 @@ local STRICTNESS_SCALE = 1e13
 -- Returns whether unblock_tenants.lua must run. The options store that as `needs_unblock`, in case the reply is lost.
 function declarations.apply(queue, encoded, worker_id)
   local stored = call('HGET', keys.queues, queue)
-  local previous, digest = commands.decode(stored, keys.queues), encoded ~= '{}' and redis.sha1hex(encoded) or nil
+  local previous = commands.decode(stored, keys.queues)
+  local digest = encoded ~= '{}' and redis.sha1hex(encoded) or nil
   if previous and previous.digest == digest or not stored and not digest then
     return previous and previous.needs_unblock
   end
   previous = previous or { has_limits = stored and true or nil } -- Unreadable options may have had pauses.
   local options = cjson.decode(encoded)
   options.has_limits = previous.has_limits or (options.queue_limit or options.ordered) and true
-  options.tenant_default_override, options.digest = previous.tenant_default_override, digest
+  options.tenant_default_override = previous.tenant_default_override
+  options.digest = digest
   queues.note_tenant_rules(options)
   options.needs_unblock = queues.has_subqueues(queue) or nil
   -- Even empty options are saved, because jobs may remain in the queue's subqueues.
@@ -36,7 +38,8 @@ end
 -- Ordering options win over others, any options over none, and then the latest start. Returns the result of apply(), or
 -- false if another worker wins. A winner that is no longer registered loses its declaration, for the next call.
 function declarations.declare(queue, encoded, worker_id, started_at_ms)
-  local key, options = keys.declarations(queue), cjson.decode(encoded)
+  local key = keys.declarations(queue)
+  local options = cjson.decode(encoded)
   if next(options) then
     local strictness = (options.single_active and 2 or 0) + (options.ordered and 1 or 0)
     strictness = strictness + (options.stop_at_failure and 0.5 or 0)

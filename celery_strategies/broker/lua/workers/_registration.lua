@@ -18,7 +18,9 @@ local registration = {}
 -- A standby worker polls once in this many polling intervals.
 local STANDBY_POLL_FACTOR = 3
 -- Registering again restores what was deleted from outside. A worker with many queues does that less often.
-local HEARTBEATS_PER_REGISTRATION, TTL_PER_QUEUE_MS, MAX_TTL_MS = 20, 200, 300000
+local HEARTBEATS_PER_REGISTRATION = 20
+local TTL_PER_QUEUE_MS = 200
+local MAX_TTL_MS = 300000
 
 -- Return whether a queue has a consumer with a priority below the given one.
 local function has_standby(queue, consumer_priority)
@@ -54,7 +56,9 @@ end
 -- Register a worker as a consumer of exactly these queues, with its consumer priority and its number of slots. For each
 -- new queue, requests a timer review. `missed_heartbeat` says that its heartbeat is late.
 function registration.set_queues(worker_id, queue_names, consumer_priority, slot_count, missed_heartbeat)
-  local key, encoded, consumed = keys.worker(worker_id), cjson.encode(queue_names), {}
+  local key = keys.worker(worker_id)
+  local encoded = cjson.encode(queue_names)
+  local consumed = {}
   local is_resized = slot_count and slot_count ~= tonumber(call('HGET', key, 'slots'))
   if is_resized then
     call('HSET', key, 'slots', slot_count)
@@ -112,7 +116,8 @@ end
 -- the workers because of which it is.
 local function update_standby(worker_id, info, queue_names)
   local standby = { queues = {}, poll_interval_ms = STANDBY_POLL_FACTOR * info.polling_interval * 1000 }
-  local preferred, is_listed = {}, {}
+  local preferred = {}
+  local is_listed = {}
   for _, queue in ipairs(queue_names) do
     local other = workers.find_preferred_consumer(queue, info.consumer_priority)
     standby.queues[queue] = other and true

@@ -11,9 +11,15 @@
 local layout = require('layout')
 local workers = require('workers')
 
-local worker_id, digest, renew_locks, dormant_interval_ms = ARGV[2], ARGV[3], ARGV[4] == '1', tonumber(ARGV[5])
-local encoded_info, task_names, FIRST_OPTIONS_ARGUMENT = ARGV[6], ARGV[7], 8
-local worker_key, now = keys.worker(worker_id), clock.now_ms
+local worker_id = ARGV[2]
+local digest = ARGV[3]
+local renew_locks = ARGV[4] == '1'
+local dormant_interval_ms = tonumber(ARGV[5])
+local encoded_info = ARGV[6]
+local task_names = ARGV[7]
+local FIRST_OPTIONS_ARGUMENT = 8
+local worker_key = keys.worker(worker_id)
+local now = clock.now_ms
 
 -- For how long a problem is passed to the workers after it last occurred.
 local PROBLEM_WINDOW_MS = 10000
@@ -23,8 +29,10 @@ local IDLE_REGISTRATION_MS = 300000
 
 local FIELDS =
   { 'registered', 'registration', 'heartbeat_at', 'interval_ms', 'grace_until', 'lease_id', 'refresh_at', 'joined_at' }
-local registered, encoded, last_heartbeat, last_interval_ms, grace_until, lease_id, refresh_at, joined_at =
-  unpack(call('HMGET', worker_key, unpack(FIELDS)))
+local stored = commands.read_fields(worker_key, FIELDS)
+local grace_until = stored.grace_until
+local lease_id = stored.lease_id
+local joined_at = stored.joined_at
 local last_time, revision, version, epoch =
   unpack(redis.call('MGET', keys.clock, keys.revision, keys.layout, keys.epoch))
 
@@ -38,14 +46,14 @@ end
 
 local refusal = layout.refuse_unknown(version) or layout.refuse_beside_older_worker(version)
 if refusal then
-  if registered then
+  if stored.registered then
     drain()
   end
   return refusal
 end
-local registration = registered == '1' and commands.decode(encoded, worker_key)
-local silence_ms = tonumber(last_heartbeat) and now - last_heartbeat
-local missed_heartbeat = not workers.is_recent(last_heartbeat, last_interval_ms)
+local registration = stored.registered == '1' and commands.decode(stored.registration, worker_key)
+local silence_ms = tonumber(stored.heartbeat_at) and now - stored.heartbeat_at
+local missed_heartbeat = not workers.is_recent(stored.heartbeat_at, stored.interval_ms)
 
 -- Return whether the result of the worker's last registration still holds.
 local function is_registration_current()
@@ -93,7 +101,8 @@ end
 -- Renew the locks that this worker holds, if the caller has asked for that. Returns their fencing tokens by queue.
 -- The second result lists the queues whose lock another worker holds.
 local function refresh_locks()
-  local held, locked_by_others = {}, {}
+  local held = {}
+  local locked_by_others = {}
   for _, queue in ipairs(registration.single_active) do
     local locks = require('locks')
     held[queue] = locks.get_token(queue, worker_id)
@@ -111,7 +120,8 @@ end
 -- workers may be about to reconnect. And a new worker may be the first to reach a server that was down, so it gives
 -- each of the others one lease: its own, or the other's if that is shorter.
 local function find_stale_workers(interval_ms)
-  local stale, latest = {}, now - (interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS)
+  local stale = {}
+  local latest = now - (interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS)
   for _, id in ipairs(call('ZRANGEBYSCORE', keys.workers, '-inf', latest, 'LIMIT', 0, MAX_STALE_WORKERS)) do
     -- After a step of the clock, a worker with a long interval needs longer than the grace period for its heartbeat.
     local its_interval_ms = tonumber(call('HGET', keys.worker(id), 'interval_ms')) or 0
@@ -146,11 +156,11 @@ if (tonumber(last_time) or now) > now then
   clamp_leases()
 end
 -- A limit's duration may have passed, or a new limit may apply to the jobs that are running.
-local needs_refresh = now >= (tonumber(refresh_at) or math.huge)
+local needs_refresh = now >= (tonumber(stored.refresh_at) or math.huge)
 local queues_to_unblock = {}
 if encoded_info then
   needs_refresh = needs_refresh or not registration or registration.revision ~= revision
-  lease_id = registered and lease_id or clock.now_us
+  lease_id = stored.registered and lease_id or clock.now_us
   call('HSET', worker_key, 'registered', 1, 'lease_id', lease_id)
   call('HDEL', worker_key, 'missing')
   if task_names ~= '' then

@@ -23,7 +23,8 @@ local MAX_EXPIRED = 100
 
 -- Record a queue's next job, and return for how many milliseconds it has been the next.
 local function observe_next_job(queue, priorities)
-  local state, message = keys.state(queue), backlog.peek(queue, priorities)
+  local state = keys.state(queue)
+  local message = backlog.peek(queue, priorities)
   if not message then
     call('HDEL', state, 'next_job', 'next_job_since')
     return 0
@@ -47,7 +48,8 @@ limits.unblock_changed()
 call('ZREMRANGEBYSCORE', keys.paused_tasks, '-inf', clock.now_ms)
 call('ZREMRANGEBYSCORE', keys.tenant_overrides, '-inf', clock.now_ms)
 call('ZREMRANGEBYSCORE', keys.revoked, '-inf', clock.now_seconds - constants.REVOKE_TTL)
-local stalled_ms, has_swept = {}, false
+local stalled_ms = {}
+local has_swept = false
 for i = 2, #ARGV, 2 do
   local queue = ARGV[i]
   for _, kind in ipairs(retention.KINDS) do

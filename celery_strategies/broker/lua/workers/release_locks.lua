@@ -4,7 +4,8 @@
 -- Safe to repeat: only the owner can release a lock.
 local locks = require('locks')
 
-local worker_id, released = ARGV[2], {}
+local worker_id = ARGV[2]
+local released = {}
 for i = 3, #ARGV do
   if locks.get_token(ARGV[i], worker_id) then
     locks.release(ARGV[i])

@@ -22,7 +22,9 @@ local workers = require('workers')
 -- How many deleted queues the last batch checks. They may have waited for this worker.
 local MAX_DELETED_QUEUES = 100
 
-local worker_id, only_if_stale, max_deliveries = ARGV[2], ARGV[3] == '1', tonumber(ARGV[4])
+local worker_id = ARGV[2]
+local only_if_stale = ARGV[3] == '1'
+local max_deliveries = tonumber(ARGV[4])
 local known_stages = ARGV[5] ~= '' and cjson.decode(ARGV[5])
 local given_tags = ARGV[6] ~= '' and cjson.decode(ARGV[6])
 
@@ -30,7 +32,8 @@ local lease_expiry = tonumber(call('ZSCORE', keys.workers, worker_id))
 if not lease_expiry or only_if_stale and lease_expiry > clock.now_ms then
   return nil
 end
-local worker_key, info = keys.worker(worker_id), workers.get_info(worker_id)
+local worker_key = keys.worker(worker_id)
+local info = workers.get_info(worker_id)
 -- A worker that is killed during its shutdown counts against no job: a long job may outlast many deploys.
 local crashed = max_deliveries and not info.stopping
 
@@ -49,7 +52,10 @@ local function get_stage(reservation)
 end
 
 -- Each job goes to the front, so requeuing the newest first preserves their order.
-local found, held, fetched_at, started_count = given_tags and {} or reservations.list(worker_id), {}, {}, 0
+local found = given_tags and {} or reservations.list(worker_id)
+local held = {}
+local fetched_at = {}
+local started_count = 0
 for _, tag in ipairs(given_tags or {}) do
   found[#found + 1] = reservations.find(tag)
 end
@@ -99,7 +105,10 @@ local function delete_broadcast_queue()
   return true
 end
 
-local settled, requeued, failed, detached = 0, 0, 0, #found - #held
+local settled = 0
+local requeued = 0
+local failed = 0
+local detached = #found - #held
 
 -- End a reservation, and requeue its job or keep it as failed. `job` is false if there is nothing to keep.
 local function settle(reservation, job, stage)
