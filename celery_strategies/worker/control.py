@@ -146,11 +146,11 @@ class ControlStore:
         )
 
     def pause(
-        self, app: Celery, /, seconds: object = None, **names: object
+        self, app: Celery, /, duration: object = None, **names: object
     ) -> Mapping[str, object]:
         """Pause a target, for some seconds or until it is resumed."""
         target = Target.parse(names)
-        until_ms = get_pause_end(self.partitions.own, seconds)
+        until_ms = get_pause_end(self.partitions.own, duration)
         reply = self._change(target, "pause", lambda store: store.pause(target.pause_id, until_ms))
         return {**reply, **_check_names(app, target)}
 
