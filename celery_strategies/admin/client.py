@@ -195,8 +195,8 @@ class Client:
         name = None if tenant is ... else parse_name("tenant", tenant)
         priorities = get_own_priorities(self.app, self.store, queue)
         parts = [
-            each.count_backlog(queue, priorities, name, self._tenant_header)
-            for each in self.store.partitions.get_mapped(queue)
+            store.count_backlog(queue, priorities, name, self._tenant_header)
+            for store in self.store.partitions.get_mapped(queue)
         ]
         return Backlog(*map(sum, zip(*parts, strict=True)))
 
@@ -233,8 +233,8 @@ class Client:
         length = Resolution.select(period).interval
         now = queries.get_time(self.store)
         parts = defaultdict[float, list[UsageByTenant]](list)
-        for each in self.store.partitions.get_mapped(queue):
-            _, intervals = get_usage(each, queue, now, period)
+        for store in self.store.partitions.get_mapped(queue):
+            _, intervals = get_usage(store, queue, now, period)
             for interval in intervals:
                 parts[interval.start // length].append(interval)
         return [UsageByTenant.add_up_queues(parts[number]) for number in sorted(parts)]
@@ -398,12 +398,11 @@ class Client:
         search = Search(
             self.app, self.store, selector, to_seconds(timeout), thorough=timeout == math.inf
         )
-        jobs, timed_out, was_classifying = [], False, search.is_classifying()
-        candidates = (
-            search
-            if slowest
-            else islice(search, offset, None if limit is None else offset + limit + 1)
-        )
+        jobs = []
+        timed_out = False
+        was_classifying = search.is_classifying()
+        stop = None if limit is None else offset + limit + 1
+        candidates = search if slowest else islice(search, offset, stop)
         try:
             for job in candidates:
                 jobs.append(job)  # noqa: PERF402  # A timeout must keep the jobs found so far.
@@ -692,11 +691,12 @@ class Client:
 
     def _resume(self, target: Target) -> Change:
         queue, tenant, _ = target
-        stores, now = find_stores(self.app, self.store, target), queries.get_time(self.store)
+        stores = find_stores(self.app, self.store, target)
+        now = queries.get_time(self.store)
         paused = set[str | None]()  # The queues in which the target is paused. None stands for all.
         for store in stores:
             queues = (None, *queries.get_queue_options(store)) if tenant else (queue,)
-            ids = [target._replace(queue=each).pause_id for each in queues]
+            ids = [target._replace(queue=queue_name).pause_id for queue_name in queues]
             limits = get_limits(store, ids, now).values()
             paused.update(limit.id.queue for limit in limits if limit.is_suspended)
         if queue and None in paused:

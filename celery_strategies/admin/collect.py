@@ -92,10 +92,13 @@ def collect_snapshot(
     read = partial(_collect_partition, app, declared, usage_period, tenant)
     if store.partition is None:
         return read(store)
-    partitions = [_read_partition(each, declared, read) for each in store.partitions.get_all()]
-    mapped = [each.partition for each in store.partitions.get_mapped()]
+    partitions = [
+        _read_partition(partition_store, declared, read)
+        for partition_store in store.partitions.get_all()
+    ]
+    mapped = [partition_store.partition for partition_store in store.partitions.get_mapped()]
     return merge_partitions(
-        [each for each in partitions if each.name in mapped or _is_in_use(each)]
+        [partition for partition in partitions if partition.name in mapped or _is_in_use(partition)]
     )
 
 
@@ -103,7 +106,9 @@ def _read_partition(
     store: PartitionStore, declared: set[str], read: Callable[..., Snapshot]
 ) -> Partition:
     """Read one partition of a cluster. Raise ConnectionLost only for the default one."""
-    primary, error, unreported = store.partitions.find_primary(store), None, {}
+    primary = store.partitions.find_primary(store)
+    error = None
+    unreported = {}
     try:
         snapshot = read(store)
         foreign = [name for name in snapshot.queues if not store.is_mapped(name)]
@@ -111,7 +116,8 @@ def _read_partition(
     except ConnectionLost as lost:
         if store.partition == DEFAULT_PARTITION:
             raise
-        snapshot, error = None, truncate_line(str(lost))
+        snapshot = None
+        error = truncate_line(str(lost))
     names = declared.union(snapshot.queues if snapshot else ())
     queues = tuple(sorted(name for name in names if store.is_mapped(name)))
     return Partition(str(store.partition), primary, queues, snapshot, error, unreported)
@@ -166,7 +172,7 @@ def find_declared_queues(app: Celery, store: PartitionStore, max_keys: float) ->
     if queries.count_keys(store) <= max_keys:
         return names | queries.get_bound_queues(store)
     routes = app.conf.task_routes.values() if isinstance(app.conf.task_routes, dict) else ()
-    routed = (each.get("queue") if isinstance(each, dict) else each for each in routes)
+    routed = (route.get("queue") if isinstance(route, dict) else route for route in routes)
     return names | {name for name in routed if isinstance(name, str)}
 
 
@@ -174,10 +180,10 @@ def require_queue(app: Celery, store: PartitionStore, name: str) -> None:
     """Raise StrategiesError for an unknown queue. For one that is configured or in use, this takes a few commands."""
     spec = QueueSpec(name, get_own_priorities(app, store, name))
     if name not in app.amqp.queues and not any(
-        name in queries.get_queue_options(each)
-        or queries.find_used_queues(each, [spec])
-        or any(name in worker.queues for worker in get_workers(each, 0))
-        for each in store.partitions.get_mapped(name)
+        name in queries.get_queue_options(partition_store)
+        or queries.find_used_queues(partition_store, [spec])
+        or any(name in worker.queues for worker in get_workers(partition_store, 0))
+        for partition_store in store.partitions.get_mapped(name)
     ):
         collect_snapshot(app, store, thorough=True).get_queue(name)
 
@@ -252,14 +258,20 @@ def mark_blocked(
 
     if not (options.ordered or options.single_active):
         return job_lists
-    heads = {get_sequence(each): each.throttled_by for each in subqueues if each.waits_for}
-    for each in stopped:
-        is_group = options.ordered and each.tenant
-        heads[each.tenant, None if is_group else each.priority] = each.limit_id
+    heads = {
+        get_sequence(subqueue): subqueue.throttled_by
+        for subqueue in subqueues
+        if subqueue.waits_for
+    }
+    for sequence in stopped:
+        is_group = options.ordered and sequence.tenant
+        heads[sequence.tenant, None if is_group else sequence.priority] = sequence.limit_id
     heads.pop(None, None)
     return [
-        each if each.throttled_by else each._replace(blocked_by=heads.get(get_sequence(each)))
-        for each in job_lists
+        job_list
+        if job_list.throttled_by
+        else job_list._replace(blocked_by=heads.get(get_sequence(job_list)))
+        for job_list in job_lists
     ]
 
 
@@ -267,11 +279,12 @@ class _Collector:
     """Reads the time and the workers once, then joins them with each queue and limit."""
 
     def __init__(self, app: Celery, store: PartitionStore) -> None:
-        self.app, self.store = app, store
+        self.app = app
+        self.store = store
         self.reader = MessageReader(store, with_bodies=False)
         self.now = queries.get_time(store)
         self.overrides = get_overrides(store, self.now)
-        self.paused = {each.id for each in self.overrides.values() if each.paused_until}
+        self.paused = {limit.id for limit in self.overrides.values() if limit.paused_until}
         self.workers = sorted(get_workers(store, self.now), key=lambda worker: worker.name)
         self.options = queries.get_queue_options(store)
         self.slots = count_slots(self.workers, self.options)
@@ -298,18 +311,21 @@ class _Collector:
         usage = UsageByTenant.add_up(intervals).keep_heaviest(MAX_USAGE_NAMES)
         named = {None, tenant, *usage.tenants, *stored.weight_overrides, *options.tenant_limits}
         named.update(job.tenant for job in self.jobs_by_queue[name])
-        named.update(each.name for each in self.overrides if each.scope in ("tenant", "overall"))
-        size, subqueues = SMALL_SAMPLE_SIZE if tenant else None, []
+        named.update(
+            limit_id.name for limit_id in self.overrides if limit_id.scope in ("tenant", "overall")
+        )
+        size = SMALL_SAMPLE_SIZE if tenant else None
+        subqueues = []
         if name in self.options:
             subqueues = queries.sample_subqueues(self.store, name, named, size)
         sequences = queries.get_stopped(self.store, name).items() if options.stop_at_failure else ()
-        stopped = [StoppedSequence(name, *each, has_failed) for each, has_failed in sequences]
-        self.stopped_limit_ids.update(each.limit_id for each in stopped)
+        stopped = [StoppedSequence(name, *place, has_failed) for place, has_failed in sequences]
+        self.stopped_limit_ids.update(sequence.limit_id for sequence in stopped)
         stored = stored._replace(
             kombu_lists=mark_blocked(stored.kombu_lists, subqueues, options, stopped)
         )
         subqueues = mark_blocked(subqueues, subqueues, options, stopped)
-        stopping_jobs = sum(each.has_failed for each in stopped)
+        stopping_jobs = sum(sequence.has_failed for sequence in stopped)
         self._add_limit_backlogs(name, stored.kombu_lists + subqueues)
         [limit] = self._collect_limits([LimitId.for_queue(name)], options)
         tenants = self._collect_tenants(name, options, stored, subqueues, usage)
@@ -332,8 +348,9 @@ class _Collector:
         workers = [worker for worker in workers if not worker.stopping]
         top_priority = max((worker.consumer_priority for worker in workers), default=0)
         lock_holders = (worker.name for worker in self.workers if worker.id == stored.lock_owner)
-        totals, recent = counters.tasks, usage.tasks
-        is_measured = workers or any(each.attempts for each in recent.values())
+        totals = counters.tasks
+        recent = usage.tasks
+        is_measured = workers or any(stats.attempts for stats in recent.values())
         window_seconds = max(1, usage.seconds) if is_measured else None
         queue = Queue(
             name=name,
@@ -385,7 +402,7 @@ class _Collector:
 
     def collect_tenant_limits(self) -> dict[str, Limit]:
         """Return the active overall limits, each with the tenant's backlog in the queues collected so far."""
-        idle = [each for each in self.overrides if each.scope == "overall"]
+        idle = [limit_id for limit_id in self.overrides if limit_id.scope == "overall"]
         stored = get_limits(self.store, idle, self.now, get_overall_options(self.options))
         limits = {limit.id.name: self._complete(limit) for limit in stored.values()} | self.overall
         return {
@@ -401,7 +418,7 @@ class _Collector:
 
     def _add_limit_backlogs(self, queue: str, job_lists: list[JobList]) -> None:
         """Count throttled jobs toward their task limit, and other jobs toward their queue and tenant limits."""
-        waiters = {(each.throttled_by, each.tenant) for each in job_lists}
+        waiters = {(job_list.throttled_by, job_list.tenant) for job_list in job_lists}
         tenants = Counter(limit_id for limit_id, _ in waiters)
         for job_list in job_lists:
             if limit_id := job_list.throttled_by or job_list.blocked_by:
@@ -425,7 +442,9 @@ class _Collector:
         """Return the tenants that have jobs, usage or an operator's change: paused ones first, then by backlog."""
         running = Counter(job.tenant for job in self.jobs_by_queue[queue])
         names = {*(subqueue.tenant for subqueue in subqueues), *running, *stored.weight_overrides}
-        names.update(each.name for each in self.overrides if each[:2] == ("tenant", queue))
+        names.update(
+            limit_id.name for limit_id in self.overrides if limit_id[:2] == ("tenant", queue)
+        )
         if options.tenant_header:
             names |= usage.tenants.keys() - set(map(shorten_name, names))
         limits = dict(self._collect_tenant_limits(queue, options, list(filter(None, names))))
@@ -469,7 +488,9 @@ class _Collector:
             limit = own
             # An overall percentage also holds for the slots of each queue.
             share = LimitRule(percent=overall.percent).get_concurrency(self.slots[queue])
-            if share and share < min(each.concurrency or math.inf for each in (own, overall)):
+            if share and share < min(
+                tenant_limit.concurrency or math.inf for tenant_limit in (own, overall)
+            ):
                 limit = replace(own, concurrency=share, percent=overall.percent)
             yield own.id.name, (limit, overall)
 
@@ -483,7 +504,7 @@ class _Collector:
             or options.tenant_limits
             or options.tenant_default_limit
         ):
-            return [self._complete(Limit(each)) for each in limit_ids]
+            return [self._complete(Limit(limit_id)) for limit_id in limit_ids]
         limits = get_limits(self.store, limit_ids, self.now, options)
         return list(map(self._complete, limits.values()))
 

@@ -119,7 +119,8 @@ def explain_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanat
     explanation = _explain_in_partition(store.partitions.get(job.partition), part, job)
     if partition is None:
         return explanation
-    reasons, is_waiting = explanation.reasons, job.state not in (JobState.RUNNING, *FINISHED_STATES)
+    reasons = explanation.reasons
+    is_waiting = job.state not in (JobState.RUNNING, *FINISHED_STATES)
     if is_waiting and job.queue in partition.left_behind and not part.queues[job.queue].consumers:
         command = get_drain_command(partition, job.queue)
         message = f"{job.queue} is no longer mapped to this partition. Drain it with `{command}`"
@@ -130,12 +131,15 @@ def explain_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanat
 def _explain_in_partition(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanation:
     """Explain a job by the state of its partition alone, since only that partition's workers can fetch it."""
     description = _describe_job(store, snapshot, job) + _describe_progress(job, snapshot.now)
-    description, message = description + _describe_key(job), job.stored
+    description += _describe_key(job)
+    message = job.stored
     if message.job_list is None:
         return Explanation(description, [])
     queue = snapshot.queues.get(job.queue)
     job_lists = queue.job_lists if queue else []
-    job_list = next((each for each in job_lists if each.is_same(message.job_list)), None)
+    job_list = next(
+        (candidate for candidate in job_lists if candidate.is_same(message.job_list)), None
+    )
     if queue is None or job_list is None:
         reason = Reason(FetchStep.POSITION, "the job has only just arrived where it is. Ask again")
         return Explanation(description, [reason])
@@ -269,7 +273,8 @@ class _Explainer:
 
     def check_single_active_consumer(self) -> Iterator[str]:
         """Report the running job or the lock holder of a queue with a single active consumer."""
-        queue, holder = self.queue, self.queue.lock_holder
+        queue = self.queue
+        holder = self.queue.lock_holder
         if queue.options.single_active and queue.running_jobs:
             yield f"{queue.name} runs one job at a time: {self._describe_jobs(queue.running_jobs)}"
         elif holder and any(worker.name != holder for worker in queue.consumers):
@@ -316,7 +321,7 @@ class _Explainer:
         """
         if worker.strategy not in STRATEGIES or rival.name == self.queue.name:
             return False
-        pair = {each.name: each for each in (rival, self.queue)}
+        pair = {queue.name: queue for queue in (rival, self.queue)}
         queues = sorted(pair, key=worker.queues.index)
         for turns in (queues, queues[::-1]):
             facts = Facts(
@@ -346,9 +351,9 @@ class _Explainer:
         """Return the tenant that goes next in the job's queue, or if none is eligible yet, that of the job."""
         if not self.eligible:
             return self._get_tenant()
-        priority = min(each.priority for each in self.eligible)
-        turns = sorted(self.eligible, key=lambda each: each.virtual_finish_time)
-        tenants = [self.queue.tenants[each.tenant] for each in turns if each.priority == priority]
+        priority = min(subqueue.priority for subqueue in self.eligible)
+        turns = sorted(self.eligible, key=lambda subqueue: subqueue.virtual_finish_time)
+        tenants = [self.queue.tenants[turn.tenant] for turn in turns if turn.priority == priority]
         return select_first(tenants).name
 
     def _get_rivals(self, worker: RegisteredWorker) -> list[Queue]:
@@ -361,9 +366,9 @@ class _Explainer:
 
     def _count_jobs_above(self, queue: Queue, priority: int) -> int:
         """Return the number of a queue's fetchable jobs that are more urgent than a priority."""
-        lists = [each for each in queue.kombu_lists if not each.blocked_by]
+        lists = [job_list for job_list in queue.kombu_lists if not job_list.blocked_by]
         lists += self._get_eligible_subqueues(queue)
-        return sum(each.total for each in lists if each.priority < priority)
+        return sum(job_list.total for job_list in lists if job_list.priority < priority)
 
     def check_fair_share(self) -> Iterator[str]:
         """Report the tenants that hold fewer slots for their weight, and else those whose turn comes first."""
@@ -383,7 +388,9 @@ class _Explainer:
         by_turn = self._may_start_exempt_job()
         preferred = [other for other in others if is_passed_over(tenant, other)]
         if preferred and not by_turn:
-            names = [f"{format_tenant(each.name)} ({each.running} running)" for each in preferred]
+            names = [
+                f"{format_tenant(other.name)} ({other.running} running)" for other in preferred
+            ]
             yield (
                 f"{format_tenant(tenant.name)} has {format_count(tenant.running, 'running job')}, "
                 f"which is more than its share, so it waits for {format_names(names)}{at_least}"
@@ -438,7 +445,8 @@ class _Explainer:
 
     def check_position(self) -> Iterator[str]:
         """Report older jobs of the same priority and tenant."""
-        own, ahead = self.job_list, self.jobs_ahead
+        own = self.job_list
+        ahead = self.jobs_ahead
         if not own.is_subqueue and not self.queue.has_tenants:
             # Due jobs, and throttled jobs whose limit has capacity again go before new jobs.
             ahead += sum(other.length for other in self.eligible if other.priority == own.priority)

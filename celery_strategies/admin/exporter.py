@@ -28,8 +28,36 @@ logger = logging.getLogger(__name__)
 
 #: The upper bounds of the exported buckets, in seconds. Each is one of ``BOUNDS``.
 EXPORTED_BOUNDS = (
-    *(0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2, 3, 5, 10, 20, 30, 60, 120, 200, 300, 600),
-    *(1200, 2000, 3000, 6000, 12_000, 25_000, 50_000, 100_000, 250_000, 600_000, math.inf),
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1,
+    2,
+    3,
+    5,
+    10,
+    20,
+    30,
+    60,
+    120,
+    200,
+    300,
+    600,
+    1200,
+    2000,
+    3000,
+    6000,
+    12_000,
+    25_000,
+    50_000,
+    100_000,
+    250_000,
+    600_000,
+    math.inf,
 )
 
 
@@ -171,12 +199,14 @@ class MetricsCollector(Collector):
         for name, labels, value in self._iter_samples(snapshot):
             families[name].add_metric(labels, value)
         if not snapshot.partitions:
-            families = {name: each for name, each in families.items() if "partition" not in name}
+            families = {
+                name: family for name, family in families.items() if "partition" not in name
+            }
         runtimes = {name: task.activity.totals.runtimes for name, task in snapshot.tasks.items()}
-        runtimes = {name: each for name, each in runtimes.items() if each.buckets}
+        runtimes = {name: histogram for name, histogram in runtimes.items() if histogram.buckets}
         # Queues without any wait have zeros, so that a rate includes the first job.
         waits = {
-            each.name: each.usage_counters.total.waits for each in snapshot.get_complete_queues()
+            queue.name: queue.usage_counters.total.waits for queue in snapshot.get_complete_queues()
         }
         return [
             *families.values(),
@@ -228,7 +258,7 @@ class MetricsCollector(Collector):
         if queue.slot_wait is not None and queue.slot_wait.is_known:
             yield "oldest_wait_seconds", (queue.name,), queue.slot_wait.seconds
         yield "starving", (queue.name,), bool(queue.starving_behind)
-        stopped = sum(each.has_failed for each in queue.stopped_sequences)
+        stopped = sum(sequence.has_failed for sequence in queue.stopped_sequences)
         yield "stopped_sequences", (queue.name,), stopped
         yield "failed_not_run", (queue.name,), queue.failed_not_run
         yield "failed_dropped_total", (queue.name,), queue.failed_dropped
@@ -291,7 +321,8 @@ def _count_wanted_slots(snapshot: Snapshot, queue: Queue) -> int:
 
 def _iter_partition_samples(partition: Partition) -> Iterator[_Sample]:
     """Yield the samples of one partition of a cluster."""
-    name, snapshot = partition.name, partition.snapshot
+    name = partition.name
+    snapshot = partition.snapshot
     yield "partition_up", (name,), snapshot is not None
     if snapshot is not None:
         yield "partition_workers", (name,), len(partition.workers)

@@ -40,12 +40,16 @@ def merge_partitions(partitions: Sequence[Partition]) -> Snapshot:
         snapshots[0],
         workers=sorted(_concatenate(snapshots, "workers"), key=lambda worker: worker.name),
         queues=dict(sorted(_merge_by_key(queues, _merge_queues).items())),
-        task_limits=_merge_by_key((each.task_limits for each in snapshots), _merge_limits),
-        tasks=dict(sorted(_merge_by_key((each.tasks for each in snapshots), _merge_tasks).items())),
+        task_limits=_merge_by_key((snapshot.task_limits for snapshot in snapshots), _merge_limits),
+        tasks=dict(
+            sorted(_merge_by_key((snapshot.tasks for snapshot in snapshots), _merge_tasks).items())
+        ),
         default_overrides=_merge_by_key(
             (part.default_overrides for part in snapshots), _merge_limits
         ),
-        tenant_limits=_merge_by_key((each.tenant_limits for each in snapshots), _merge_limits),
+        tenant_limits=_merge_by_key(
+            (snapshot.tenant_limits for snapshot in snapshots), _merge_limits
+        ),
         partitions={partition.name: partition for partition in partitions},
     )
 
@@ -88,7 +92,9 @@ def _merge_queues(parts: list[Queue]) -> Queue:
         **_add_up(parts, "due", "failed_not_run", "failed_dropped", "unique_keys"),
         options=next((part for part in parts if part.has_tenants), parts[0]).options,
         counts=JobCounts.add_up(part.counts for part in parts),
-        tenants={each.name: each for each in sorted(tenants, key=lambda each: each.sort_key)},
+        tenants={
+            tenant.name: tenant for tenant in sorted(tenants, key=lambda tenant: tenant.sort_key)
+        },
         limit=_merge_limits([part.limit for part in parts]),
         activity=Activity.add_up(part.activity for part in parts),
         activity_by_task=_merge_by_key((part.activity_by_task for part in parts), Activity.add_up),
@@ -118,7 +124,7 @@ def _merge_tenants(parts: list[TenantState]) -> TenantState:
 def _merge_limits(parts: list[Limit]) -> Limit:
     """Add up one limit. The rule is that of the first partition that has one, and a pause in any partition counts."""
     costs = [part.total_cost for part in parts if part.total_cost is not None]
-    first = next((part for part in parts if part.concurrency or part.interval), parts[0])
+    with_rule = next((part for part in parts if part.concurrency or part.interval), parts[0])
     # These rules apply in each partition separately.
     concurrencies = [
         part.concurrency or 0
@@ -126,8 +132,8 @@ def _merge_limits(parts: list[Limit]) -> Limit:
         if part.percent is not None or part.id.scope == "overall"
     ]
     return replace(
-        first,
-        concurrency=sum(concurrencies) or first.concurrency,
+        with_rule,
+        concurrency=sum(concurrencies) or with_rule.concurrency,
         paused_until=max(part.paused_until or 0 for part in parts) or None,
         backoff_until=max(part.backoff_until or 0 for part in parts) or None,
         total_cost=sum(costs) if costs else None,

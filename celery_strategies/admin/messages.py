@@ -85,12 +85,12 @@ def summarize_message(envelope: Envelope) -> MessageSummary:
 def read_first_sent_at(envelope: Envelope) -> float:
     """Return when a job or its workflow was first published, or 0 if that is unknown. Retries do not change it."""
     properties = envelope.get("properties")
-    first = properties.get(FIRST_SENT_AT_PROPERTY) if isinstance(properties, dict) else None
-    return parse_timestamp(first) or summarize_message(envelope).sent_at or 0
+    first_sent_at = properties.get(FIRST_SENT_AT_PROPERTY) if isinstance(properties, dict) else None
+    return parse_timestamp(first_sent_at) or summarize_message(envelope).sent_at or 0
 
 
 def rewrite_message(
-    raw: bytes,
+    raw_message: bytes,
     *,
     queue: str | None = None,
     sent_at: float | None = None,
@@ -103,7 +103,7 @@ def rewrite_message(
     """Return a message with a changed envelope. A message that is not a Kombu envelope is returned as it is.
 
     Args:
-        raw: The stored message.
+        raw_message: The stored message.
         queue: The new queue, to which the job's retries then go as well.
         sent_at: The new time of publication, in Unix seconds. The job's next wait counts from then.
         clear_eta: Whether to remove the ETA from the headers.
@@ -113,7 +113,9 @@ def rewrite_message(
         is_revoked: Whether to note in the message that it is revoked, wherever it goes.
     """
     try:
-        envelope = json.loads(raw)  # Not Kombu's decoder, so that typed values stay as they are.
+        envelope = json.loads(
+            raw_message
+        )  # Not Kombu's decoder, so that typed values stay as they are.
         properties = envelope["properties"]
         if queue is not None:
             properties["delivery_info"].update(exchange="", routing_key=queue)
@@ -138,5 +140,5 @@ def rewrite_message(
         if clear_eta and (envelope["headers"] or {}).get("eta"):
             envelope["headers"]["eta"] = None
     except (AttributeError, KeyError, TypeError, ValueError, RecursionError):
-        return raw
+        return raw_message
     return json.dumps(envelope).encode()

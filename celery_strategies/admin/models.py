@@ -273,7 +273,7 @@ class JobSelector:
 
     def get_conditions(self) -> dict[str, Any]:
         """Return the conditions that are set, by name."""
-        values = {each.name: getattr(self, each.name) for each in fields(self)}
+        values = {attribute.name: getattr(self, attribute.name) for attribute in fields(self)}
         return {name: value for name, value in values.items() if value is not None}
 
     def get_states(self) -> set[JobState]:

@@ -26,7 +26,8 @@ def record_jobs(app: Celery, file: TextIO, seconds: float) -> Iterator[str | Non
     Raises:
         StrategiesError: The connection has failed. The rows until then are written.
     """
-    writer, deadline = csv.writer(file, lineterminator="\n"), time.monotonic() + seconds
+    writer = csv.writer(file, lineterminator="\n")
+    deadline = time.monotonic() + seconds
     connection: Any = app.connection_for_read()
     validate_broker(connection)
     try:

@@ -26,9 +26,12 @@ from celery_strategies.settings.models import DEFAULT_PARTITION
 
 logger = logging.getLogger(__name__)
 
-#: In seconds: the longest wait for heartbeats, the time between two looks, and the time in which Redis learns that a
-#: worker was told to stop.
-MAX_WAIT, POLL_INTERVAL, STOP_DELAY = 15, 0.1, 2
+#: The longest wait for heartbeats, in seconds.
+MAX_WAIT = 15
+#: Seconds between two checks during that wait.
+POLL_INTERVAL = 0.1
+#: Seconds in which Redis learns that a worker was told to stop.
+STOP_DELAY = 2
 #: For how long no worker takes up a job that the rollback is reporting.
 CLAIM_MS = 60_000
 
@@ -158,7 +161,8 @@ def await_heartbeats(store: PartitionStore) -> None:
 
     A worker may just have been told to stop. Or it was just killed, and no stock worker would recover its jobs later.
     """
-    deadline, start = time.monotonic() + MAX_WAIT, get_time(store)
+    deadline = time.monotonic() + MAX_WAIT
+    start = get_time(store)
     while time.monotonic() < deadline and any(
         worker.is_alive and worker.last_heartbeat < start + (0 if worker.stopping else STOP_DELAY)
         for worker in get_workers(store, get_time(store))
@@ -180,9 +184,9 @@ def validate_rollback(snapshot: Snapshot, queue: str) -> None:
         raise StrategiesError(f"{queue} still has consumers: stop {names} first")
     partitions = snapshot.partitions.values()
     if any(
-        queue in (*each.queues, *each.left_behind)
-        for each in partitions
-        if each.name != DEFAULT_PARTITION
+        queue in (*partition.queues, *partition.left_behind)
+        for partition in partitions
+        if partition.name != DEFAULT_PARTITION
     ):
         raise StrategiesError(
             f"stock workers read only the default partition: remove {queue} from the partitions, and drain "

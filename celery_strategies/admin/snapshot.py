@@ -193,8 +193,8 @@ class TenantState:
     @cached_property
     def limit(self) -> Limit:
         """The stricter of the two limits, with the longer of their pauses."""
-        stricter = min(self.limits, key=lambda each: (each.room, -each.interval))
-        until = max(each.paused_until or 0 for each in self.limits)
+        stricter = min(self.limits, key=lambda limit: (limit.room, -limit.interval))
+        until = max(limit.paused_until or 0 for limit in self.limits)
         return replace(stricter, paused_until=until) if until else stricter
 
     def get_capacity(self, now: float) -> float:
@@ -312,7 +312,9 @@ class Queue:
         slots_left = float(self.counts.running)
         weight_left = sum(tenant.weight for _, tenant in demands)
         weight_left += sum(
-            each.unlisted / each.length for each in self.subqueues if not each.is_blocked
+            subqueue.unlisted / subqueue.length
+            for subqueue in self.subqueues
+            if not subqueue.is_blocked
         )
         shares = {}
         # Smallest demand per weight first, so that an unused share passes to the remaining tenants.
@@ -343,7 +345,9 @@ class Partition:
     @property
     def workers(self) -> list[RegisteredWorker]:
         """The live workers."""
-        return [each for each in self.snapshot.workers if each.is_alive] if self.snapshot else []
+        return (
+            [worker for worker in self.snapshot.workers if worker.is_alive] if self.snapshot else []
+        )
 
     @property
     def counts(self) -> JobCounts:
@@ -396,7 +400,11 @@ class Snapshot:
     @property
     def parts(self) -> dict[str, Snapshot]:
         """The reachable partitions, each with its own workers and limits. A single server is one, without a name."""
-        reachable = {name: each.snapshot for name, each in self.partitions.items() if each.snapshot}
+        reachable = {
+            name: partition.snapshot
+            for name, partition in self.partitions.items()
+            if partition.snapshot
+        }
         return reachable or {"": self}
 
     @property
@@ -409,8 +417,10 @@ class Snapshot:
 
     def get_complete_queues(self) -> list[Queue]:
         """Return the queues whose partitions are all reachable. The figures of any other queue are too low."""
-        unreachable = (each for each in self.partitions.values() if each.snapshot is None)
-        incomplete = {name for each in unreachable for name in each.queues}
+        unreachable = (
+            partition for partition in self.partitions.values() if partition.snapshot is None
+        )
+        incomplete = {name for partition in unreachable for name in partition.queues}
         return [queue for queue in self.queues.values() if queue.name not in incomplete]
 
     def get_partition_name(self, worker: RegisteredWorker) -> str:
@@ -506,7 +516,7 @@ class Snapshot:
         ready: float = (
             queue.due
             + orphaned
-            + sum(each.length for each in queue.kombu_lists if not each.blocked_by)
+            + sum(job_list.length for job_list in queue.kombu_lists if not job_list.blocked_by)
         )
         # Subqueues that share a limit compete for its capacity.
         capacities: dict[LimitId, float] = {}

@@ -35,10 +35,12 @@ def find_stores(
     stores = store.partitions.get_mapped(queue)
     spec = QueueSpec(queue, get_own_priorities(app, store, queue))
     # A former partition may still have jobs of the queue, or a pause that would apply if the queue returns.
-    for each in set(store.partitions.get_all()).difference(stores):
+    for other_store in set(store.partitions.get_all()).difference(stores):
         with suppress(ConnectionLost):
-            if queue in queries.get_queue_options(each) or queries.find_used_queues(each, [spec]):
-                stores.append(each)
+            if queue in queries.get_queue_options(other_store) or queries.find_used_queues(
+                other_store, [spec]
+            ):
+                stores.append(other_store)
     if tenant not in (None, ALL_TENANTS) and not _find_tenant_queues(stores, queue):
         raise StrategiesError(
             f"{queue} has no tenants: set strategies_fair_share and restart its workers"
@@ -54,14 +56,16 @@ def check_tenant(stores: list[PartitionStore], target: Target) -> str | None:
         return "this has no effect until a worker runs with fair share"
     known = {
         job.tenant
-        for each in stores
-        for worker in get_workers(each, 0)
+        for store in stores
+        for worker in get_workers(store, 0)
         for job in worker.running_jobs
         if target.queue in (None, job.queue)
     }
-    if tenant in known or any(each.count_backlog(name, [0], tenant).total for each, name in queues):
+    if tenant in known or any(
+        store.count_backlog(name, [0], tenant).total for store, name in queues
+    ):
         return None
-    known.update(*(queries.sample_tenants(*each)[0] for each in queues))
+    known.update(*(queries.sample_tenants(store, name)[0] for store, name in queues))
     matches = get_close_matches(tenant, filter(None, known - {tenant}), n=1)
     hint = f"; did you mean {matches[0]}?" if matches else ""
     return f"{tenant} has no queued or running jobs in {target.queue or 'any queue'}{hint}"
@@ -102,9 +106,9 @@ def _find_tenant_queues(
 ) -> list[tuple[PartitionStore, str]]:
     """Return the partitions and names of the queues that have tenants: of all, or of one."""
     return [
-        (each, name)
-        for each in stores
-        for name, options in queries.get_queue_options(each).items()
+        (store, name)
+        for store in stores
+        for name, options in queries.get_queue_options(store).items()
         if options.tenant_header and queue in (None, name)
     ]
 
@@ -119,9 +123,12 @@ def _require_task(app: Celery, store: PartitionStore, task: str) -> None:
 
 def _require_task_limit(app: Celery, store: PartitionStore, name: str) -> None:
     """Raise StrategiesError unless a task of the app declares a limit, or it is in use."""
-    tasks, configured = import_task_names(app), load_settings(app.conf).limits
-    known = {each for task in tasks for each in get_limit_names(app.tasks[task], configured)}
-    if not any(matches_limit_name(name, each) for each in known):
+    tasks = import_task_names(app)
+    configured = load_settings(app.conf).limits
+    known = {
+        limit_name for task in tasks for limit_name in get_limit_names(app.tasks[task], configured)
+    }
+    if not any(matches_limit_name(name, limit_name) for limit_name in known):
         limits = collect_snapshot(app, store).task_limits.values()
         known.update(limit.name for limit in limits if not limit.id.paused_task)
         if name not in known:

@@ -27,11 +27,11 @@ class TenantRow:
     @property
     def wait(self) -> Wait | None:
         """For how long its oldest job has been waiting for a slot or a limit."""
-        return get_oldest(each.wait for each in self.queues.values())
+        return get_oldest(queue.wait for queue in self.queues.values())
 
     def count(self, state: str) -> int:
         """Return the number of its jobs in a state."""
-        return sum(getattr(each, state) for each in self.queues.values())
+        return sum(getattr(queue, state) for queue in self.queues.values())
 
     @property
     def sort_key(self) -> tuple[float, int, int, str]:

@@ -21,7 +21,7 @@ def add_waits(reader: MessageReader, queue: Queue, state: StoredQueue, now: floa
     ages: dict[JobList, Wait | None] = {}
     # These lists count for the slot wait. A tenant or task that exceeds its limit delays only itself, as intended.
     ready = set()
-    measured = [each for each in queue.job_lists if _is_measured(queue, each)]
+    measured = [job_list for job_list in queue.job_lists if _is_measured(queue, job_list)]
     for job_list, stored in reader.peek(measured):
         summary = summarize_message(parse_envelope(stored.raw))
         # A job that has yielded is in a throttled subqueue only to keep its place in a limit or a group.
@@ -39,7 +39,9 @@ def add_waits(reader: MessageReader, queue: Queue, state: StoredQueue, now: floa
                 stalled_seconds = max(0, now - next_since)
                 age = age or Wait(stalled_seconds, is_lower_bound=True)
         ages[job_list] = age
-    queue_ages = [ages[each] for each in ready] + [None for each in ready if each.unlisted]
+    queue_ages = [ages[job_list] for job_list in ready] + [
+        None for job_list in ready if job_list.unlisted
+    ]
     if state.first_due is not None and not queue.limit.paused_until:
         queue_ages.append(Wait(max(0, now - state.first_due)))
     by_tenant = defaultdict[str | None, set[JobList]](set)
@@ -70,11 +72,11 @@ def add_waits(reader: MessageReader, queue: Queue, state: StoredQueue, now: floa
 def get_oldest(waits: Iterable[Wait | None]) -> Wait | None:
     """Return the largest of some waits, as a lower bound if any is one or is unknown. None if all are unknown."""
     waits = list(waits)
-    known = [each for each in waits if each is not None]
+    known = [wait for wait in waits if wait is not None]
     if not known:
         return None if waits else Wait(0)
-    is_lower_bound = len(known) < len(waits) or any(each.is_lower_bound for each in known)
-    return Wait(max(each.seconds for each in known), is_lower_bound)
+    is_lower_bound = len(known) < len(waits) or any(wait.is_lower_bound for wait in known)
+    return Wait(max(wait.seconds for wait in known), is_lower_bound)
 
 
 def _is_measured(queue: Queue, job_list: JobList) -> bool:

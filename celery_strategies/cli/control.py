@@ -228,7 +228,9 @@ def retention(client: Client, auto_size: bool, force: bool, as_json: bool, **val
         with show_progress("Dropping failed jobs"):
             client.set_retention(**changes)
         snapshot = client.get_snapshot()
-    limits, budget, queues = snapshot.retention, snapshot.failed_budget, snapshot.queues.values()
+    limits = snapshot.retention
+    budget = snapshot.failed_budget
+    queues = snapshot.queues.values()
     dropped = {queue.name: queue.failed_dropped for queue in queues if queue.failed_dropped}
     if as_json:
         print_json({**limits._asdict(), "budget": budget, "dropped": dropped})

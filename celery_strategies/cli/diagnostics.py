@@ -10,6 +10,7 @@ from typing import TextIO
 import click
 from click.core import ParameterSource
 
+from celery_strategies import features
 from celery_strategies.admin import Client
 from celery_strategies.admin.checks.doctor import Checker
 from celery_strategies.admin.formatting import (
@@ -36,7 +37,7 @@ from celery_strategies.cli.output import (
 )
 from celery_strategies.cli.serializers import serialize_finding
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.settings import Settings, get_default_ranks, load_settings
+from celery_strategies.settings import Settings, load_settings
 from celery_strategies.simulation.replay import compare_disciplines, read_log
 from celery_strategies.simulation.strategy import simulate_strategy
 
@@ -128,7 +129,7 @@ def simulate(
         context.app.loader.import_default_modules()
     except Exception as error:  # The user's modules may need a worker's environment.
         print_line(f"Note: ranks that tasks declare may be missing: {error!r}", err=True)
-    default_ranks = get_default_ranks(context.app)
+    default_ranks = features.get_queue_ranks(context.app)
     settings = load_settings(context.app.conf, strategy, ranks, default_ranks=default_ranks)
     if slots is not None:
         if len(backlog) > 1:

@@ -60,7 +60,9 @@ def status(client: Client, watch: bool, as_json: bool) -> None:
             _print_active_tasks(snapshot)
             _print_workers(snapshot)
             silenced = read_settings(client.app.conf)[0].silenced_checks
-            print_findings([each for each in check_jobs(snapshot) if each.check not in silenced])
+            print_findings(
+                [finding for finding in check_jobs(snapshot) if finding.check not in silenced]
+            )
         if not watch:
             break
         time.sleep(1)
@@ -193,7 +195,8 @@ def _print_tasks(all_tasks: list[Task], max_rows: int, more_hint: str | None = N
     for task in sorted(
         all_tasks, key=lambda task: (not task.paused_until, -(task.activity.throughput or 0))
     ):
-        recent, note = task.activity.recent or Stats(), None
+        recent = task.activity.recent or Stats()
+        note = None
         if task.paused_until:
             note = f"{format_pause(task.paused_until)}, {format_count(task.paused)} set aside"
         elif recent.yielded:
@@ -225,13 +228,13 @@ def audit_log(client: Client, max_rows: int, as_json: bool) -> None:
         return
     rows = [
         (
-            format_time(each.time),
-            each.user or UNKNOWN,
-            each.interface,
-            each.action,
-            format_audit_details(each.details),
+            format_time(entry.time),
+            entry.user or UNKNOWN,
+            entry.interface,
+            entry.action,
+            format_audit_details(entry.details),
         )
-        for each in shown
+        for entry in shown
     ]
     if rows:
         print_table(("time", "user", "interface", "action", ""), rows)

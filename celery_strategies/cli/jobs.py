@@ -393,7 +393,8 @@ def _run(
     Raises:
         StrategiesError: A job that was given by its id was not changed, or a job was not terminated.
     """
-    selector, result = JobSelector(**conditions), None
+    selector = JobSelector(**conditions)
+    result = None
     if dry_run or not force:
         with show_progress("Counting the jobs"):
             result = operation(selector, dry_run=True)

@@ -123,8 +123,8 @@ def _sanitize(text: str) -> str:
 
 def print_findings(findings: list[Finding]) -> None:
     """Print the results of system checks, each with its remedy."""
-    for each in findings:
-        print_line(f"{'ERROR' if each.is_error else 'WARN '} {each.check}: {each.message}")
-        print_line(f"      -> {format_command(each.hint, get_app_option())}")
-        for line in each.config:
+    for finding in findings:
+        print_line(f"{'ERROR' if finding.is_error else 'WARN '} {finding.check}: {finding.message}")
+        print_line(f"      -> {format_command(finding.hint, get_app_option())}")
+        for line in finding.config:
             print_line(f"         {line}")

@@ -65,13 +65,13 @@ def tenants(
     """Show the job counts and the usage of each tenant, in all queues or in one."""
     snapshot = client.get_snapshot(period, tenant=tenant)
     queues = snapshot.select_tenant_queues(queue)
-    usage = UsageByTenant.add_up(each.usage for each in queues)
+    usage = UsageByTenant.add_up(queue_snapshot.usage for queue_snapshot in queues)
     rows = [row for row in build_rows(queues, usage) if tenant in (None, row.name)]
     rows.sort(key=lambda row: (not _format_by_queue(row, _format_pause), -row.count("backlog")))
-    for each in queues:
-        if each.unlisted and not tenant:
-            note = f"The others have {format_count(each.unlisted)}. To see one, use --tenant."
-            print_line(f"{each.name} has too many tenants to list. {note}", err=as_json)
+    for queue_snapshot in queues:
+        if queue_snapshot.unlisted and not tenant:
+            note = f"The others have {format_count(queue_snapshot.unlisted)}. To see one, use --tenant."
+            print_line(f"{queue_snapshot.name} has too many tenants to list. {note}", err=as_json)
     if as_json:
         others = [] if tenant or usage.others.is_empty else [TenantRow(OTHERS, usage.others, {})]
         print_json([serialize_tenant(row, usage) for row in rows + others])
@@ -81,7 +81,7 @@ def tenants(
         return
     scope = format_count(len(queues), "queue") if queues[1:] else queues[0].name
     title = f"{scope}: {format_count(len(rows), 'tenant')}"
-    if unclassified := sum(each.unclassified for each in queues):
+    if unclassified := sum(queue_snapshot.unclassified for queue_snapshot in queues):
         title += f", and {format_count(unclassified)} not yet classified by tenant"
     print_line(title)
     if rows:
@@ -131,8 +131,8 @@ def _format_jobs(row: TenantRow) -> tuple[Cell, ...]:
         format_tenant(row.name),
         *map(row.count, STATES),
         format_wait(row.wait),
-        _format_by_queue(row, lambda each: f"{each.weight:g}"),
-        _format_by_queue(row, lambda each: format_concurrency(each.limit)),
+        _format_by_queue(row, lambda tenant: f"{tenant.weight:g}"),
+        _format_by_queue(row, lambda tenant: format_concurrency(tenant.limit)),
         _format_by_queue(row, _format_pause),
     )
 
@@ -143,7 +143,7 @@ def _format_pause(tenant: TenantState) -> str | None:
 
 def _format_by_queue(row: TenantRow, describe: Callable[[TenantState], str | None]) -> str | None:
     """Return what holds in all of a tenant's queues, or else a list such as ``2 in mail, 1 in reports``."""
-    texts = {queue: describe(each) for queue, each in row.queues.items()}
+    texts = {queue: describe(tenant) for queue, tenant in row.queues.items()}
     if len(distinct := set(texts.values())) == 1:
         return distinct.pop()
     return ", ".join(f"{text} in {queue}" for queue, text in texts.items() if text)

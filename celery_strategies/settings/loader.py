@@ -13,9 +13,6 @@ from dataclasses import replace
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from celery import Celery
-
-from celery_strategies import features
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.settings.models import Settings
 from celery_strategies.settings.validators import VALIDATORS
@@ -102,11 +99,6 @@ def read_settings(
     shortest_lease = HEARTBEATS_PER_LEASE * values.get("heartbeat_interval", 0)
     values["short_lease"] = values.get("lease", max(Settings.short_lease, shortest_lease))
     return Settings(**values), errors
-
-
-def get_default_ranks(app: Celery) -> dict[str, int]:
-    """Return the ranks that features give to queues. The app's tasks must have been imported."""
-    return features.get_queue_ranks(app)
 
 
 def find_configured(conf: Mapping[str, object]) -> set[str]:

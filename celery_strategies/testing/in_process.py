@@ -20,6 +20,7 @@ from celery.worker import state
 from celery.worker.consumer import Consumer
 from kombu.serialization import prepare_accept_content
 
+from celery_strategies import features
 from celery_strategies.broker.connect import place_worker
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import StorePool
@@ -31,7 +32,7 @@ from celery_strategies.execution.failures import get_private_tasks
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.runner import TaskConsumer, TaskRunner
 from celery_strategies.ipc.table import Phase
-from celery_strategies.settings import get_default_ranks, load_settings
+from celery_strategies.settings import load_settings
 from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
 from celery_strategies.sidecar.main import Sidecar
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
@@ -105,7 +106,7 @@ class InProcessWorker:
         cleanup.enter_context(override_app(app))
         #: Broadcast jobs arrive when the test calls its ``drain_events``.
         self.connection = connection = cleanup.enter_context(app.connection_for_read())
-        settings = load_settings(app.conf, default_ranks=get_default_ranks(app))
+        settings = load_settings(app.conf, default_ranks=features.get_queue_ranks(app))
         settings = place_worker(settings, connection, [app.amqp.queues[name] for name in queues])
         self.context = context = ContextWithoutSidecar(
             connection,

@@ -14,8 +14,10 @@ T = TypeVar("T")
 
 #: A value is kept for at least a second, and for this many times the CPU time that reading it took.
 IDLE_TO_CPU_RATIO = 5
-#: Seconds for which a page waits for a new value if it can show a recent one instead, and if it cannot.
-WAIT_SECONDS, MAX_WAIT_SECONDS = 0.3, 15
+#: How long a page waits for a new value if it can show a recent one instead.
+WAIT_SECONDS = 0.3
+#: How long a page waits if there is no recent value.
+MAX_WAIT_SECONDS = 15
 #: A value that expired longer ago than this is not recent.
 STALE_SECONDS = 30
 
@@ -54,7 +56,8 @@ class Cache(Generic[T]):
     def _update(self) -> None:
         cpu_start = time.thread_time()
         try:
-            self._value, self.error = self._read(), None
+            self._value = self._read()
+            self.error = None
         except (StrategiesError, ImproperlyConfigured) as error:
             self.error = str(error)
         except Exception as error:

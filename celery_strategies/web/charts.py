@@ -18,8 +18,10 @@ from celery_strategies.admin.snapshot import Activity, Snapshot
 from celery_strategies.web.context import Dashboard, get_dashboard
 
 PERIODS = dict(zip(("10 min", "2 h", "24 h"), RESOLUTIONS, strict=True))
-#: The chart of slots names this many tenants, and the style sheet has this many colours for them.
-MAX_AREAS, COLORS = 5, 10
+#: How many tenants the chart of slots names.
+MAX_AREAS = 5
+#: How many colours the style sheet has for tenants.
+COLORS = 10
 #: Workers report a second or two late, so a shorter interval would be drawn too low. It is joined to its neighbour.
 MIN_STEP_SECONDS = 10
 #: A legend shows the value of the whole range, in the same form as the figures beside the chart.
@@ -48,7 +50,9 @@ class Charts:
     def __init__(
         self, snapshot: Snapshot, queue: str | None = None, default: str = "10 min"
     ) -> None:
-        now, start, end = int(snapshot.now), _parse_time("from"), _parse_time("to")
+        now = int(snapshot.now)
+        start = _parse_time("from")
+        end = _parse_time("to")
         #: A key of ``PERIODS``, or None for a range with its own start.
         self.period = None
         if start is None:
@@ -58,7 +62,8 @@ class Charts:
             if self.period not in PERIODS:
                 raise ValueError(f"period must be one of {', '.join(PERIODS)}")
             start = now - PERIODS[self.period].retention
-        self.start, self.end = start, end or now
+        self.start = start
+        self.end = end or now
         if start >= min(now, self.end):
             raise ValueError("from must be in the past, and before to")
         #: The URL parameters with which another page shows the same range.
@@ -67,14 +72,15 @@ class Charts:
             **{key: request.args.get(key) for key in ("from", "to")},
         }
         finest = next(
-            (each for each in RESOLUTIONS if each.retention >= now - start), RESOLUTIONS[-1]
+            (resolution for resolution in RESOLUTIONS if resolution.retention >= now - start),
+            RESOLUTIONS[-1],
         )
         cache = get_dashboard().cache(_read_history, finest.retention)
         parts = defaultdict[float, list[UsageByTenant]](list)
         for name, intervals in (cache.get() or {}).items():
-            for each in _fill_backlogs(intervals) if queue in (None, name) else ():
-                if each.end > start and (end is None or each.start < end):
-                    parts[each.start // finest.interval].append(each)
+            for measured in _fill_backlogs(intervals) if queue in (None, name) else ():
+                if measured.end > start and (end is None or measured.start < end):
+                    parts[measured.start // finest.interval].append(measured)
         g.warning = g.warning or cache.error
         self._intervals = [UsageByTenant.add_up_queues(parts[number]) for number in sorted(parts)]
         queues = snapshot.select_queues(queue) if queue in (None, *snapshot.queues) else []
@@ -106,15 +112,15 @@ class Charts:
     @cached_property
     def colors(self) -> dict[str, int]:
         """The tenants that the chart names, heaviest first. A colour follows from the name, unless it is taken."""
-        names = [name for name, each in self.whole.tenants.items() if name and each.slot_seconds]
+        names = [name for name, usage in self.whole.tenants.items() if name and usage.slot_seconds]
         # The tenant that has lately held most slots is named, however little it has used before.
         latest = [name for step in self.steps[-1:] for name in step.tenants if name][:1]
         chosen = list(dict.fromkeys(latest + names))[:MAX_AREAS]
         colors: dict[str, int] = {}
         for name in filter(chosen.__contains__, names):
-            first = zlib.crc32(name.encode())
-            candidates = ((first + offset) % COLORS for offset in range(COLORS))
-            colors[name] = next(each for each in candidates if each not in colors.values())
+            preferred_color = zlib.crc32(name.encode())
+            candidates = ((preferred_color + offset) % COLORS for offset in range(COLORS))
+            colors[name] = next(color for color in candidates if color not in colors.values())
         return colors
 
     def draw_slots(self, tenant: str | None = None) -> dict[str, object] | None:
@@ -213,7 +219,7 @@ def _fill_backlogs(intervals: list[UsageByTenant]) -> Iterator[UsageByTenant]:
 
 
 def _get_stats(task: str | None, step: UsageByTenant) -> Stats:
-    return Stats.add_up(each for name, each in step.tasks.items() if task in (None, name))
+    return Stats.add_up(stats for name, stats in step.tasks.items() if task in (None, name))
 
 
 def _get_rate(task: str | None, counter: str, step: UsageByTenant) -> float:
@@ -224,7 +230,7 @@ def _read_history(dashboard: Dashboard, period: int) -> dict[str, list[UsageByTe
     """Read the intervals of each queue whose partitions are reachable."""
     snapshot = dashboard.cache(Dashboard.read_snapshot).get()
     queues = snapshot.get_complete_queues() if snapshot else []
-    return {each.name: dashboard.reader.get_usage_history(each.name, period) for each in queues}
+    return {queue.name: dashboard.reader.get_usage_history(queue.name, period) for queue in queues}
 
 
 def _parse_time(name: str) -> int | None:

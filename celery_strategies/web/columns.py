@@ -52,7 +52,9 @@ DEFINITIONS = {
 }
 #: The unit of each figure that is a plain number. Durations, rates and percentages are formatted with theirs.
 UNITS = {
-    **dict.fromkeys((*(state.value for state in JobState), "backlog", "concurrency"), "job"),
+    **{state.value: "job" for state in JobState},
+    "backlog": "job",
+    "concurrency": "job",
     "throughput": "attempt",
     "starts": "attempt",
     "failures": "job",

@@ -24,7 +24,9 @@ class Dashboard:
     """The Celery app, and the caches of its broker's state."""
 
     def __init__(self, app: Celery) -> None:
-        self.app, self.reader, self.checker = app, Client(app), Checker(app)
+        self.app = app
+        self.reader = Client(app)
+        self.checker = Checker(app)
         #: A search by id may read every message, so only one runs at a time.
         self.search_lock = Lock()
         self._caches: dict[object, Cache[Any]] = {}
@@ -68,6 +70,8 @@ def get_snapshot() -> Snapshot:
     if cache.error or cache.is_stale:
         cause = cache.error or "Reading from Redis is slow."
         g.warning = f"{cause} The figures are from {format_time(snapshot.now)}."
-    elif names := [name for name, each in snapshot.partitions.items() if each.snapshot is None]:
+    elif names := [
+        name for name, partition in snapshot.partitions.items() if partition.snapshot is None
+    ]:
         g.warning = f"The figures lack these partitions, which are unreachable: {', '.join(names)}."
     return snapshot

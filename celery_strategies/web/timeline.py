@@ -29,15 +29,15 @@ def build_timeline(job: Job, now: float) -> list[Bar]:
         max(0, now - run.started_at) if run.outcome == RunOutcome.RUNNING else run.run_time
         for run in job.runs
     ]
-    first = min(run.started_at - (run.wait or 0) for run in job.runs)
-    last = job.runs[-1].started_at + (run_times[-1] or 0)
-    scale = (100 - MIN_WIDTH) / max(0.001, last - first)
+    began_at = min(run.started_at - (run.wait or 0) for run in job.runs)
+    ended_at = job.runs[-1].started_at + (run_times[-1] or 0)
+    scale = (100 - MIN_WIDTH) / max(0.001, ended_at - began_at)
     return [
         Bar(
             run,
             run_time,
-            wait_start=round(scale * (run.started_at - (run.wait or 0) - first), 2),
-            start=round(scale * (run.started_at - first), 2),
+            wait_start=round(scale * (run.started_at - (run.wait or 0) - began_at), 2),
+            start=round(scale * (run.started_at - began_at), 2),
             width=round(max(MIN_WIDTH, scale * (run_time or 0)), 2),
         )
         for run, run_time in zip(job.runs, run_times, strict=True)

@@ -15,7 +15,7 @@ from celery.worker import WorkController
 
 from celery_strategies import features
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
-from celery_strategies.settings import POOLS, Settings, get_default_ranks, load_settings
+from celery_strategies.settings import POOLS, Settings, load_settings
 from celery_strategies.settings.models import DEFAULT_PARTITION
 from celery_strategies.upstream.app import consume_priorities
 from celery_strategies.worker.recorder import Recorder
@@ -48,7 +48,7 @@ def configure_worker(worker: WorkController) -> None:
             worker.options.get("strategies_rank") or (),
             worker.options.get("strategies_consumer_priority"),
             worker.options.get("strategies_partition"),
-            get_default_ranks(worker.app),
+            features.get_queue_ranks(worker.app),
         )
         if _uses_strategies(worker, settings):
             from celery_strategies.worker.boot import install_pool

@@ -142,20 +142,23 @@ def _check_quotas(snapshot: Snapshot) -> Iterator[Finding]:
     """
     waits = defaultdict[LimitId, dict[str | None, float]](dict)
     for queue in snapshot.queues.values():
-        for each, age in queue.ages.items():
+        for job_list, age in queue.ages.items():
             if (
                 age
-                and each.throttled_by
-                and each.throttled_by.scope == "task"
+                and job_list.throttled_by
+                and job_list.throttled_by.scope == "task"
                 and not queue.options.ordered
             ):
-                by_tenant = waits[each.throttled_by]
-                by_tenant[each.tenant] = max(age.seconds, by_tenant.get(each.tenant, 0))
+                by_tenant = waits[job_list.throttled_by]
+                by_tenant[job_list.tenant] = max(age.seconds, by_tenant.get(job_list.tenant, 0))
     for limit_id, by_tenant in waits.items():
-        limit, longest = snapshot.task_limits[limit_id], max(by_tenant.values())
+        limit = snapshot.task_limits[limit_id]
+        longest = max(by_tenant.values())
         held = Counter(job.tenant for job in limit.running_jobs if limit.is_full)
         tenants = [*{**held, **by_tenant}]
-        name = max(tenants, key=lambda each: (held[each], by_tenant.get(each, 0)))
+        name = max(
+            tenants, key=lambda tenant_name: (held[tenant_name], by_tenant.get(tenant_name, 0))
+        )
         # A fast rate allows a start every few milliseconds, however long its backlog is.
         is_used_up = not limit.get_capacity(snapshot.now - 1) and not limit.backoff_until
         # A limit with a key may be the tenant's own.
@@ -184,16 +187,22 @@ def find_crowding(snapshot: Snapshot) -> list[Crowding]:
         if (crowding := _find_in_queue(part, queue))
     ]
     by_tenant: dict[str, Crowding] = {}
-    for crowding in sorted(found, key=lambda each: (-each.held, each.slots, each.tenant)):
-        first = by_tenant.get(crowding.tenant)
-        waiters = [*crowding.waiters, *(first.waiters if first else ())]
+    for crowding in sorted(
+        found, key=lambda crowding: (-crowding.held, crowding.slots, crowding.tenant)
+    ):
+        earlier = by_tenant.get(crowding.tenant)
+        waiters = [*crowding.waiters, *(earlier.waiters if earlier else ())]
         waiters.sort(key=lambda waiter: -waiter.seconds)
-        by_tenant[crowding.tenant] = replace(first or crowding, waiters=waiters)
+        by_tenant[crowding.tenant] = replace(earlier or crowding, waiters=waiters)
     # A queue that is spread over several partitions can have no limit but a percentage.
-    spread = Counter(name for each in snapshot.partitions.values() for name in each.queues)
-    for name, each in by_tenant.items():
-        if spread[each.queue] > 1 and any("%" not in text for text in (each.limit or {}).values()):
-            by_tenant[name] = replace(each, limit=None)
+    spread = Counter(
+        name for partition in snapshot.partitions.values() for name in partition.queues
+    )
+    for name, merged in by_tenant.items():
+        if spread[merged.queue] > 1 and any(
+            "%" not in text for text in (merged.limit or {}).values()
+        ):
+            by_tenant[name] = replace(merged, limit=None)
     return list(by_tenant.values())
 
 
@@ -205,7 +214,7 @@ def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Crowding | None:
     ages = sorted(snapshot.now - job.started_at for job in jobs)
     waiters = list(_find_waiters(queue, snapshot.now, ages))
     held = Counter(_Party.of(job.tenant, job.queue) for job in jobs)
-    owners = [(job.tenant, job.queue) for job in jobs] + [each[:2] for each in waiters]
+    owners = [(job.tenant, job.queue) for job in jobs] + [waiter[:2] for waiter in waiters]
     weights = {_Party.of(*owner): _get_weight(snapshot, *owner) for owner in owners}
     total_weight = sum(weights.values())
     # At weights of 10:1, the share of eight slots would be all of them, even if the other tenant waits for hours.
@@ -233,10 +242,11 @@ def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Crowding | None:
     home = snapshot.queues[Counter(job.queue for job in own).most_common(1)[0][0]]
     tenant = home.tenants[name]
     is_limited = tenant.limit.room < 0
-    current, queues = tenant.limits[0], [home]
+    current = tenant.limits[0]
+    queues = [home]
     if any(job.queue != home.name for job in own):
         current = tenant.limits[1]
-        queues = [each for each in snapshot.queues.values() if each.has_tenants]
+        queues = [candidate for candidate in snapshot.queues.values() if candidate.has_tenants]
     limit = None if is_limited else _suggest_limit(queues, current)
     return Crowding(name, home.name, count, len(jobs), harmed, limit, is_limited, current.id.queue)
 
@@ -250,7 +260,10 @@ def _get_contended_jobs(snapshot: Snapshot, queue: Queue) -> list[RunningJob]:
     if any(len(worker.running_jobs) < worker.slots for worker in queue.consumers):
         return []
     return [
-        job for each in queue.consumers for job in each.running_jobs if job.queue in snapshot.queues
+        job
+        for worker in queue.consumers
+        for job in worker.running_jobs
+        if job.queue in snapshot.queues
     ]
 
 
@@ -266,13 +279,14 @@ def _find_waiters(queue: Queue, now: float, ages: list[float]) -> Iterator[Waite
         if tenant.slot_wait and (seconds := tenant.slot_wait.seconds):
             if _may_have_filled_its_limit(tenant, min(seconds, queue.usage.seconds)):
                 seconds = min(seconds, _get_time_below_limit(tenant, ages))
-            since_own_rate = now - max(each.available_at for each in tenant.limits)
+            since_own_rate = now - max(limit.available_at for limit in tenant.limits)
             yield Waiter(name, queue.name, min(seconds, since_rate, since_own_rate))
 
 
 def _may_have_filled_its_limit(tenant: TenantState, seconds: float) -> bool:
     """Return whether a tenant's recent slot time suffices to fill its concurrency limit for half of *seconds*."""
-    concurrency, usage = tenant.limit.concurrency, tenant.usage
+    concurrency = tenant.limit.concurrency
+    usage = tenant.usage
     return bool(concurrency and usage and 2 * usage.slot_seconds >= concurrency * seconds)
 
 
@@ -306,13 +320,20 @@ def _is_lasting(snapshot: Snapshot, contended: Queue, jobs: list[RunningJob], sl
 def _suggest_limit(queues: list[Queue], current: Limit) -> dict[str, str] | None:
     """Return a rule for a tenant's limit that frees some of its slots, as a percentage of those of some queues."""
     target = math.floor((1 - CUT_FRACTION) * len(current.running_jobs))
-    slots = sum({each.id: each.slots for queue in queues for each in queue.consumers}.values())
+    slots = sum(
+        {worker.id: worker.slots for queue in queues for worker in queue.consumers}.values()
+    )
     # The command would take the name "*" for all tenants.
     if not target or current.id.name == ALL_TENANTS:
         return None
     # The roundest percentage that gives the target. A percent limit is rounded down.
-    percents = (each for step in (25, 10, 5, 1) for each in range(step, 100, step))
+    percents = (candidate for step in (25, 10, 5, 1) for candidate in range(step, 100, step))
     percent = next(
-        (each for each in percents if 0 <= target - slots * each // 100 <= slots // 100), None
+        (
+            candidate
+            for candidate in percents
+            if 0 <= target - slots * candidate // 100 <= slots // 100
+        ),
+        None,
     )
     return {"to": f"{percent}%" if percent else str(target)}

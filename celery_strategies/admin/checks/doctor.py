@@ -80,7 +80,8 @@ class Checker:
 
     def run(self, snapshot: Snapshot | None = None) -> list[Finding]:
         """Return the problems, most urgent first. Without a snapshot, take one, and also run the probes."""
-        of_app, found = self._app_findings, list[Finding]()
+        of_app = self._app_findings
+        found = list[Finding]()
         try:
             with connect(self.app) as store:
                 # One by one, because an earlier finding may explain why a later check fails.
@@ -99,7 +100,9 @@ class Checker:
     @cached_property
     def _app_findings(self) -> list[Finding]:
         """What would keep a worker from starting, and what it would log about the app."""
-        found = [Finding("settings", each.message, "correct the setting") for each in self._errors]
+        found = [
+            Finding("settings", error.message, "correct the setting") for error in self._errors
+        ]
         try:
             self.app.loader.import_default_modules()
         except Exception as error:  # From the user's modules. The other checks do not need them.
@@ -116,7 +119,7 @@ class Checker:
         """Check the single server or each reachable partition, and then the whole."""
         scopes: list[Scope] = ["server"] if snapshot else ["server", "probe"]
         if store.partition is None:
-            yield from (each for scope in scopes for each in run(scope, store))
+            yield from (finding for scope in scopes for finding in run(scope, store))
         snapshot = snapshot or collect_snapshot(self.app, store, thorough=True)
         yield from run("jobs", snapshot)
         poll = partial(self._poll, [worker.name for worker in snapshot.workers if worker.is_alive])
@@ -125,13 +128,15 @@ class Checker:
         for name, partition in snapshot.partitions.items():
             if part := partition.snapshot:
                 own = store.partitions.get(name)
-                found = [each for scope in scopes for each in run(scope, own)]
-                part = replace(part, queues={each: part.queues[each] for each in partition.queues})
+                found = [finding for scope in scopes for finding in run(scope, own)]
+                part = replace(
+                    part, queues={queue: part.queues[queue] for queue in partition.queues}
+                )
                 # Stock workers read only the default partition. Another check reports a partition without workers.
                 if name == DEFAULT_PARTITION or partition.workers:
                     found += _check_workers(own, part, poll if name == DEFAULT_PARTITION else dict)
-                for each in found:
-                    yield replace(each, message=f"partition {name}: {each.message}")
+                for finding in found:
+                    yield replace(finding, message=f"partition {name}: {finding.message}")
         yield from run("fleet", self.app, self.settings, store, snapshot)
 
     def _poll(self, own_workers: list[str]) -> dict[str, set[str]]:
@@ -139,12 +144,14 @@ class Checker:
         if time.monotonic() >= self._next_poll:
             self._stock_workers = poll_stock_workers(self.app, own_workers)
             self._next_poll = time.monotonic() + POLL_INTERVAL
-        return {name: each for name, each in self._stock_workers.items() if name not in own_workers}
+        return {
+            name: queues for name, queues in self._stock_workers.items() if name not in own_workers
+        }
 
 
 def _check_workers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> list[Finding]:
     """Check the workers of one server, and the stock workers beside them."""
-    consumed = [name for name, each in snapshot.queues.items() if each.consumers]
+    consumed = [name for name, queue in snapshot.queues.items() if queue.consumers]
     return run("workers", store, snapshot, poll) + run("stock", consumed, poll)
 
 
@@ -287,11 +294,11 @@ def _check_lost_jobs(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iter
 
 def _estimate_backlogs(store: PartitionStore, queue: Queue) -> Counter[str]:
     """Return each tenant's backlog. On a full server, workers sort no jobs by tenant, so Kombu's lists are sampled."""
-    tenants = Counter({name: each.backlog for name, each in queue.tenants.items() if name})
+    tenants = Counter({name: tenant.backlog for name, tenant in queue.tenants.items() if name})
     for job_list in queue.kombu_lists:
         step = math.ceil(job_list.length / SAMPLE_SIZE)
-        for raw in MessageReader(store, with_bodies=False).sample(job_list, step):
-            summary = summarize_message(parse_envelope(raw))
+        for raw_message in MessageReader(store, with_bodies=False).sample(job_list, step):
+            summary = summarize_message(parse_envelope(raw_message))
             if tenant := summary.get_tenant(queue.options.tenant_header):
                 tenants[tenant] += step
     return tenants
@@ -304,7 +311,8 @@ def _check_consumers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> I
     for name, queue in snapshot.queues.items():
         if queue.consumers:
             continue
-        ready, hidden = snapshot.count_ready_jobs(queue), queue.hidden_from_stock_workers
+        ready = snapshot.count_ready_jobs(queue)
+        hidden = queue.hidden_from_stock_workers
         has_stock = (ready or hidden) and any(name in queues for queues in poll().values())
         if has_stock and hidden:
             message = (

@@ -46,7 +46,7 @@ def check_queues(snapshot: Snapshot) -> Iterator[Finding]:
 
 def _check_stopped(queue: Queue) -> Iterator[Finding]:
     """Report the ordered sequences of a queue that wait for an operator."""
-    if tenants := [each.tenant for each in queue.stopped_sequences if each.has_failed]:
+    if tenants := [sequence.tenant for sequence in queue.stopped_sequences if sequence.has_failed]:
         message = f"{queue.name} has stopped at a failed job"
         if queue.has_tenants:
             more = f" and {len(tenants) - 1:,} more" if len(tenants) > 1 else ""
@@ -89,7 +89,7 @@ def check_failures(snapshot: Snapshot) -> Iterator[Finding]:
             )
             hint = build_command("jobs list", task=task.name)
             yield Finding.warning("retries", message, hint, task=task.name)
-    if suspended := [each.name for each in snapshot.task_limits.values() if each.backoff_until]:
+    if suspended := [limit.name for limit in snapshot.task_limits.values() if limit.backoff_until]:
         message = f"{suspended[0]} is suspended because a job has raised Backoff"
         if suspended[1:]:
             message += f", as is true of {format_count(len(suspended) - 1, 'more limit')}"

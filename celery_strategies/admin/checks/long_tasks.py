@@ -27,14 +27,18 @@ from celery_strategies.stats.store import get_usage
 
 #: A short task takes at most this part of the run time of the task that uses the most slot time.
 SHORT_FRACTION = 0.1
-#: In seconds: a task is never long below the first run time, and always from the second.
-MIN_LONG, ALWAYS_LONG = 2, 30
-#: At least this many short jobs must have waited for more than this many seconds.
-MIN_DELAYED, MIN_WAIT = 5, 2
+#: A task with a run time below this many seconds is never long.
+MIN_LONG = 2
+#: A task with a run time of at least this many seconds is always long.
+ALWAYS_LONG = 30
+#: At least this many short jobs must have waited for more than ``MIN_WAIT`` seconds.
+MIN_DELAYED = 5
+MIN_WAIT = 2
 #: The long tasks must have used more than this part of the slot time.
 MIN_SHARE = 0.5
 #: The queue and the limit that the finding suggests.
-LONG_QUEUE, LONG_QUEUE_PERCENT = "long", 75
+LONG_QUEUE = "long"
+LONG_QUEUE_PERCENT = 75
 
 
 class Mix(NamedTuple):

@@ -9,11 +9,12 @@ from collections.abc import Iterator, Mapping
 
 from celery import Celery
 
+from celery_strategies import features
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.models import is_broadcast_queue
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.checks.registry import Finding, register
-from celery_strategies.settings import Settings, get_default_ranks
+from celery_strategies.settings import Settings
 from celery_strategies.settings.loader import find_configured
 
 
@@ -29,15 +30,17 @@ def check_order(
     stock_order = (app.conf.broker_transport_options or {}).get("queue_order_strategy")
     has_chosen = (
         configured & {"strategy", "ranks"}
-        or get_default_ranks(app)
+        or features.get_queue_ranks(app)
         or any(worker.strategy != settings.strategy for worker in snapshot.workers)
     )
     if not has_chosen and stock_order != "priority":
         if stock_order == "sorted":
             ranks = {name: rank for rank, name in enumerate(sorted(queues), 1)}
-            way, setting = "by name", f"strategies_ranks = {ranks}"
+            way = "by name"
+            setting = f"strategies_ranks = {ranks}"
         else:
-            way, setting = "in turn", 'strategies_strategy = "round_robin"'
+            way = "in turn"
+            setting = 'strategies_strategy = "round_robin"'
         yield Finding.warning(
             "order",
             f"a worker with several queues empties the first before the next, where a stock worker takes them {way}",
@@ -62,10 +65,10 @@ def _find_competing_queues(app: Celery, snapshot: Snapshot) -> set[str]:
         return {name for names in lists if len(names) > 1 for name in names}
     routes = app.conf.task_routes
     targets = list(routes.values()) if isinstance(routes, Mapping) else []
-    targets = [each.get("queue") if isinstance(each, Mapping) else each for each in targets]
+    targets = [target.get("queue") if isinstance(target, Mapping) else target for target in targets]
     targets += [getattr(task, "queue", None) for task in app.tasks.values()]
     declared = app.amqp.queues
-    names = {*declared, *(getattr(each, "name", each) for each in targets if each)}
+    names = {*declared, *(getattr(target, "name", target) for target in targets if target)}
     return {name for name in names if name not in declared or not is_broadcast(declared[name])}
 
 

@@ -118,4 +118,4 @@ def _check_pauses(snapshot: Snapshot, partition: Partition) -> Iterator[Finding]
 
 def _get_pauses(snapshot: Snapshot) -> dict[LimitId, str]:
     """Return the names of the paused queues, tenants and tasks."""
-    return {each.id: each.name for each in snapshot.get_active_limits() if each.paused_until}
+    return {limit.id: limit.name for limit in snapshot.get_active_limits() if limit.paused_until}

@@ -70,12 +70,12 @@ def _find_pins() -> Iterator[tuple[str, Requirement]]:
 
 def _applies(pin: Requirement, extras: set[str]) -> bool:
     """Return whether a requirement holds on this platform, with these extras."""
-    return not pin.marker or any(pin.marker.evaluate({"extra": each}) for each in {"", *extras})
+    return not pin.marker or any(pin.marker.evaluate({"extra": extra}) for extra in {"", *extras})
 
 
 def _overlap(first: Requirement, second: Requirement) -> bool:
     """Return whether some version meets both requirements. If one does, then so does one at or just above a bound."""
     both = first.specifier & second.specifier
-    bounds = [each.version.removesuffix(".*") for each in both]
-    above = [f"{each}.1" for each in bounds if each.replace(".", "").isdigit()]
-    return any(each in both for each in bounds + above)
+    bounds = [specifier.version.removesuffix(".*") for specifier in both]
+    above = [f"{bound}.1" for bound in bounds if bound.replace(".", "").isdigit()]
+    return any(version in both for version in bounds + above)

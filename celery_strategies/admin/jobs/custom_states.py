@@ -30,8 +30,10 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: The most jobs for which one call reads the backend, and the most seconds for which it waits.
-MAX_READS, READ_TIMEOUT = 200, 3
+#: The most jobs for which one call reads the backend.
+MAX_READS = 200
+#: The most seconds for which one call waits for the backend.
+READ_TIMEOUT = 3
 #: A longer name of a state is cut.
 MAX_NAME_LENGTH = 60
 #: The keys under which tasks commonly report a count that goes with ``total``, and a percentage.
@@ -116,12 +118,14 @@ class _Read(threading.Thread, Generic[T]):
         self, app: Celery, task_ids: list[str], parse: Callable[[Mapping[str, Any]], T]
     ) -> None:
         super().__init__(name="strategies-custom-states", daemon=True)
-        self.app, self._task_ids = app, task_ids
+        self.app = app
+        self._task_ids = task_ids
         self._parse = parse
         #: The caller's backend, if it has one. Creating one may already connect, so that is left to this thread.
         self.backend: Any = upstream.get_existing_backend(app)
         self.reports: dict[str, T] = {}
-        self.overdue_at, self.is_abandoned = time.monotonic() + READ_TIMEOUT, threading.Event()
+        self.overdue_at = time.monotonic() + READ_TIMEOUT
+        self.is_abandoned = threading.Event()
 
     def run(self) -> None:
         """Fill ``reports``."""
@@ -156,7 +160,8 @@ class _Read(threading.Thread, Generic[T]):
 
 def parse_report(meta: Mapping[str, Any]) -> Report:
     """Return what is shown of a backend's record of a job."""
-    name, details = meta.get("status"), meta.get("result")
+    name = meta.get("status")
+    details = meta.get("result")
     if name in states.READY_STATES:
         has_error = name == states.FAILURE and isinstance(details, BaseException)
         return Report(

@@ -147,8 +147,12 @@ def _describe_runs(
     if state in FINISHED_STATES:
         # The slot's own figure also covers the runs of the attempt that are no longer kept.
         measured = record and record.fields.get("run_time_us")
-        total = sum(run.run_time or 0 for run in runs if run.attempt == last.attempt)
-        run_time = int(measured) / 1e6 if measured else None if last.run_time is None else total
+        if measured:
+            run_time = int(measured) / 1e6
+        elif last.run_time is None:
+            run_time = None
+        else:
+            run_time = sum(run.run_time or 0 for run in runs if run.attempt == last.attempt)
         return {
             **fields,
             "started_at": last.started_at,
@@ -166,7 +170,8 @@ def _describe_runs(
 def _describe_failure(failure: dict[str, Any], failed_at: float) -> JobFailure:
     """Return the ``failure`` of a record."""
     default = ERRORS_BY_CAUSE.get(FailureCause(failure["cause"]), StrategiesError.__name__)
-    error, traceback = failure.get("error") or default, failure.get("traceback") or None
+    error = failure.get("error") or default
+    traceback = failure.get("traceback") or None
     return JobFailure(error, failure["reason"], traceback, failed_at, failure["started"])
 
 

@@ -57,7 +57,9 @@ class Operation:
             thorough=not selector.ids,
             with_bodies=True,
         )
-        self.app, self.store, self._actor = app, store, actor
+        self.app = app
+        self.store = store
+        self._actor = actor
         self._action = f"{name} jobs"
         self._details = {**describe_selector(selector), **details}
         self.changed = 0
@@ -75,7 +77,8 @@ class Operation:
         applies_to_all: bool = False,
     ) -> OperationResult:
         """Change the jobs, or with *dry_run* only count them. *applies_to_all* says that no queued job is skipped."""
-        self._edit, self._on_progress = edit, on_progress
+        self._edit = edit
+        self._on_progress = on_progress
         if dry_run:
             self._count_all(applies_to_all)
             return self._get_result()

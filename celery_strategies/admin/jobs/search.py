@@ -89,20 +89,26 @@ class Search:
         thorough: bool = True,
         with_bodies: bool = False,
     ) -> None:
-        self.app, self.store, self.selector = app, store, selector
+        self.app = app
+        self.store = store
+        self.selector = selector
         self._thorough = thorough
         #: Returns True for the queues to leave out. Set it before the search begins.
         self.ignores: Callable[[str], bool] = lambda _: False
         deadline = time.monotonic() + timeout
         self.parts: list[StoreSearch] = []
-        for each in store.partitions.get_all():
+        for partition_store in store.partitions.get_all():
             try:
                 self.parts.append(
-                    StoreSearch(app, each, selector, deadline, with_bodies=with_bodies)
+                    StoreSearch(app, partition_store, selector, deadline, with_bodies=with_bodies)
                 )
             except ConnectionLost:
                 # The jobs of one queue can be handled while a partition of other queues is down.
-                if not self.parts or selector.queue is None or each.is_mapped(selector.queue):
+                if (
+                    not self.parts
+                    or selector.queue is None
+                    or partition_store.is_mapped(selector.queue)
+                ):
                     raise
         self.now = self.parts[0].now
         if selector.queue is not None:
@@ -232,7 +238,10 @@ class StoreSearch:
         *,
         with_bodies: bool = False,
     ) -> None:
-        self.app, self.store, self.selector, self._deadline = app, store, selector, deadline
+        self.app = app
+        self.store = store
+        self.selector = selector
+        self._deadline = deadline
         self.states = selector.get_states()
         self.now = queries.get_time(store)
         self.reader = MessageReader(store, with_bodies=with_bodies)
@@ -254,7 +263,7 @@ class StoreSearch:
     def _paused(self) -> set[LimitId]:
         """The limits that an operator has paused."""
         return {
-            key for key, each in get_overrides(self.store, self.now).items() if each.paused_until
+            key for key, limit in get_overrides(self.store, self.now).items() if limit.paused_until
         }
 
     def get_options(self, queue: str) -> QueueOptions:
@@ -283,7 +292,9 @@ class StoreSearch:
             and (job.tenant is None or self.selector.tenant in (None, job.tenant))
         ]
         records = self.reader.read_records(references)
-        return self.select_records([each for each in records if each.state is RecordState.RUNNING])
+        return self.select_records(
+            [record for record in records if record.state is RecordState.RUNNING]
+        )
 
     def find_by_id(self, task_ids: set[str], queues: Iterable[str] = ()) -> list[Job]:
         """Return the selected jobs with these ids that have a record.
@@ -296,7 +307,8 @@ class StoreSearch:
             for queue in queues
             for priority in get_own_priorities(self.app, self.store, queue)
         ]
-        found, listed = list[StoredJob](), dict[bytes, StoredJob]()
+        found = list[StoredJob]()
+        listed = dict[bytes, StoredJob]()
         keys = [job_list.key for _, job_list in lists]
         replies = self.store.find_with_newest(
             sorted(task_ids), keys, with_bodies=self.reader.with_bodies
@@ -332,9 +344,9 @@ class StoreSearch:
         """Yield the selected jobs with these ids in Kombu's lists, and then those that stock workers hold."""
         # Twice the length, because jobs that return to the front make the reader repeat some.
         batches = [
-            self.reader.iter_list(queue, each._replace(length=2 * each.length))
+            self.reader.iter_list(queue, job_list._replace(length=2 * job_list.length))
             for queue in queues
-            for each in self.get_kombu_lists(queue)
+            for job_list in self.get_kombu_lists(queue)
         ]
         if JobState.RUNNING in self.states:
             batches.append(self.reader.iter_stock_reservations())
@@ -350,7 +362,7 @@ class StoreSearch:
     def iter_set_aside(self, queue: str) -> Iterator[list[Job]]:
         """Yield batches of a queue's selected due and throttled jobs. Workers move jobs there during a search."""
         lists = self.iter_subqueues(queue) if self.has_consumers(queue) else ()
-        return self.iter_lists(queue, (each for each in lists if each.is_set_aside))
+        return self.iter_lists(queue, (job_list for job_list in lists if job_list.is_set_aside))
 
     def iter_lists(self, queue: str, lists: Iterable[JobList]) -> Iterator[list[Job]]:
         """Yield batches of the selected jobs in some lists."""
@@ -376,33 +388,41 @@ class StoreSearch:
         if lists and self.get_options(queue).single_active:
             index = queries.get_subqueue_index(self.store, queue, [None])
             lists = mark_blocked(lists, index, self.get_options(queue))
-        return [each for each in lists if self._get_state(queue, each) in self.states]
+        return [job_list for job_list in lists if self._get_state(queue, job_list) in self.states]
 
     def iter_subqueues(self, queue: str) -> Iterator[JobList]:
         """Yield the lists of the subqueues whose jobs could match, those of one tenant in the order of its jobs."""
         if not self.states & QUEUED_STATES:
             return
-        options, tenant = self.get_options(queue), self.selector.tenant
+        options = self.get_options(queue)
+        tenant = self.selector.tenant
         for tenants in [{tenant, None}] if tenant else queries.scan_tenants(self.store, queue):
             index = self._get_index(queue, tenants)
-            main = (each for each in index if not each.throttled_by)
-            turns = {(each.priority, each.tenant): each.virtual_finish_time for each in main}
-            index = [each for each in index if self._get_state(queue, each) in self.states]
+            main = (subqueue for subqueue in index if not subqueue.throttled_by)
+            turns = {
+                (subqueue.priority, subqueue.tenant): subqueue.virtual_finish_time
+                for subqueue in main
+            }
+            index = [
+                subqueue for subqueue in index if self._get_state(queue, subqueue) in self.states
+            ]
             index.sort(
-                key=lambda each: (
-                    each.tenant or "" if options.ordered else "",  # A group spans all priorities.
-                    each.priority,
-                    turns.get((each.priority, each.tenant), math.inf),
-                    each.tenant or "",
-                    not each.throttled_by,
+                key=lambda subqueue: (
+                    subqueue.tenant or ""
+                    if options.ordered
+                    else "",  # A group spans all priorities.
+                    subqueue.priority,
+                    turns.get((subqueue.priority, subqueue.tenant), math.inf),
+                    subqueue.tenant or "",
+                    not subqueue.throttled_by,
                 )
             )
             for part in batched(index, SUBQUEUES_PER_READ):
-                for each in queries.measure_subqueues(self.store, part):
+                for job_list in queries.measure_subqueues(self.store, part):
                     # Jobs that were set aside before their queue had tenants are in the subqueues without one.
-                    is_foreign = tenant and options.tenant_header and each.tenant is None
-                    if each.is_set_aside or not is_foreign:
-                        yield each
+                    is_foreign = tenant and options.tenant_header and job_list.tenant is None
+                    if job_list.is_set_aside or not is_foreign:
+                        yield job_list
 
     def _get_index(self, queue: str, tenants: Collection[str | None]) -> list[JobList]:
         """Return the subqueues of some tenants."""
@@ -414,23 +434,24 @@ class StoreSearch:
         lists = chain(self.iter_subqueues(queue), self.get_kombu_lists(queue))
         is_scheduled = JobState.SCHEDULED in self.states
         scheduled = queries.count_scheduled(self.store, queue) if is_scheduled else 0
-        return scheduled + sum(each.length for each in lists)
+        return scheduled + sum(job_list.length for job_list in lists)
 
     def count_jobs_ahead(self, job: Job, own: JobList) -> int:
         """Return how many of its tenant's queued jobs go before a job in a list."""
-        count, order = 0, (own.priority, own.order_in_tenant)
+        count = 0
+        order = (own.priority, own.order_in_tenant)
         subqueues = queries.measure_subqueues(
             self.store, self._get_index(job.queue, {job.tenant, own.tenant})
         )
-        for each in subqueues + self.get_kombu_lists(job.queue):
-            is_own = each.is_same(own)
-            if not is_own and (each.priority, each.order_in_tenant) >= order:
+        for job_list in subqueues + self.get_kombu_lists(job.queue):
+            is_own = job_list.is_same(own)
+            if not is_own and (job_list.priority, job_list.order_in_tenant) >= order:
                 continue
-            length = job.stored.jobs_ahead if is_own else each.length
-            if each.is_subqueue or not self._get_tenant_header(job.queue):
+            length = job.stored.jobs_ahead if is_own else job_list.length
+            if job_list.is_subqueue or not self._get_tenant_header(job.queue):
                 count += length
             else:  # The jobs of all tenants are mixed.
-                others = self.iter_lists(job.queue, [each._replace(length=length)])
+                others = self.iter_lists(job.queue, [job_list._replace(length=length)])
                 count += sum(other.tenant == job.tenant for other in chain.from_iterable(others))
         return count
 
@@ -438,11 +459,12 @@ class StoreSearch:
 
     def select_records(self, records: Iterable[JobRecord]) -> list[Job]:
         """Return the selected jobs among some records. A queued job's state and position are not read."""
-        return self.select([self._place(each, is_exact=False) for each in records])
+        return self.select([self._place(record, is_exact=False) for record in records])
 
     def _place(self, record: JobRecord, *, is_exact: bool = True) -> StoredJob:
         """Return a job with the list in which it is queued, and the number of jobs before it."""
-        queue, priority = record.fields["queue"], int(record.fields["priority"])
+        queue = record.fields["queue"]
+        priority = int(record.fields["priority"])
         if record.state not in (RecordState.QUEUED, RecordState.OUTBOX):
             return StoredJob.from_record(record)
         if record.state is RecordState.OUTBOX or not is_exact:
@@ -451,7 +473,7 @@ class StoreSearch:
         key = self.store.keys.jobs(queue, priority, record.subqueue)
         index = self._get_index(queue, [record.subqueue.tenant])
         unlisted = JobList(key, priority, 0, "jobs", *record.subqueue)
-        job_list = next((each for each in index if each.key == key), unlisted)
+        job_list = next((subqueue for subqueue in index if subqueue.key == key), unlisted)
         place = queries.get_position(self.store, job_list, record.reference)
         return StoredJob.from_record(record, *place)
 
@@ -471,7 +493,9 @@ class StoreSearch:
 
     def _describe(self, stored: StoredJob) -> Job:
         """Return a stored job as callers see it."""
-        queue, record, worker = stored.queue or self.selector.queue or "", stored.record, None
+        queue = stored.queue or self.selector.queue or ""
+        record = stored.record
+        worker = None
         if stored.job_list:
             state = self._get_state(queue, stored.job_list)
         else:

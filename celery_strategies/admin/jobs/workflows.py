@@ -19,8 +19,10 @@ from celery_strategies.partitions import PartitionStore
 
 #: Unpickling runs code, so commands leave such bodies alone.
 PICKLE = "application/x-python-serialize"
-#: A list reads at most about this many bytes of bodies for the later steps, and names this many of those.
-MAX_BODY_BYTES, MAX_LATER_STEPS = 300_000, 50
+#: A list reads at most about this many bytes of bodies for the later steps.
+MAX_BODY_BYTES = 300_000
+#: A list names at most this many later steps.
+MAX_LATER_STEPS = 50
 #: Nothing indexes the later steps, so the search for one reads up to this many jobs, and this many bytes of bodies.
 MAX_SEARCHED_JOBS = 1000
 MAX_SEARCHED_BYTES = 2_000_000
@@ -58,11 +60,11 @@ def _iter_later_steps(
         if job.state in HISTORY_STATES or job.is_revoked or job.stored.size > remaining:
             continue
         remaining -= job.stored.size
-        raw = MessageReader(store.partitions.get(job.partition)).read_with_body(job.stored)
+        raw_message = MessageReader(store.partitions.get(job.partition)).read_with_body(job.stored)
         if (
-            raw
-            and parse_envelope(raw).get("content-type") != PICKLE
-            and (verified := read_request(app, raw))
+            raw_message
+            and parse_envelope(raw_message).get("content-type") != PICKLE
+            and (verified := read_request(app, raw_message))
         ):
             yield from ((job, step) for step in _iter_following(vars(verified[1])))
 

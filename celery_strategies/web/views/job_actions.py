@@ -75,7 +75,7 @@ def confirm() -> Response:
     verb, selector = _parse_request()
     context = {"verb": JOB_ACTIONS[verb], "filters": get_filters()}
     if verb == "move" and "to" not in request.args:
-        queues = [each for each in get_snapshot().queues.values() if each.name != selector.queue]
+        queues = [queue for queue in get_snapshot().queues.values() if queue.name != selector.queue]
         return render("dialogs/destination.html", queues=queues, **context)
     return render("dialogs/jobs.html", result=_run(verb, selector, dry_run=True), **context)
 
@@ -99,7 +99,8 @@ def apply() -> Response:
 
 def _parse_request() -> tuple[str, JobSelector]:
     """Return the verb and the selector in the URL."""
-    verb, scope = request.args.get("verb", ""), request.args.get("scope")
+    verb = request.args.get("verb", "")
+    scope = request.args.get("scope")
     filters = get_filters(keep_empty=True)
     if verb not in JOB_ACTIONS:
         raise ValueError(f"verb must be one of {', '.join(JOB_ACTIONS)}")

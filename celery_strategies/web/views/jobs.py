@@ -38,7 +38,8 @@ blueprint = Blueprint("jobs", __name__)
 @blueprint.get("/jobs")
 def list_jobs() -> Response:
     """List the jobs that match the filters in the URL."""
-    snapshot, filters = get_snapshot(), get_filters()
+    snapshot = get_snapshot()
+    filters = get_filters()
     selector = build_selector(filters)
     counts = _count_workflow(filters) if selector.root_id else _count_by_state(snapshot, filters)
     states = selector.get_states()
@@ -87,7 +88,8 @@ def show_return_value() -> Response:
 
 def _explain() -> Explanation:
     """Find the job ``id``. ``queue``, ``tenant`` and ``fingerprint`` narrow the search."""
-    dashboard, job_id = get_dashboard(), request.args.get("id", "").strip()
+    dashboard = get_dashboard()
+    job_id = request.args.get("id", "").strip()
     if not job_id:
         raise ValueError("a job id is required")
     scope = JobSelector(
@@ -123,7 +125,8 @@ def show_worker() -> Response:
 @blueprint.get("/audit-log")
 def list_audit_log() -> Response:
     """List the changes that contain the text ``search``, newest first."""
-    search, offset = request.args.get("search", "").strip().lower(), get_integer("offset")
+    search = request.args.get("search", "").strip().lower()
+    offset = get_integer("offset")
     with get_dashboard().open_client() as client:
         matches = (entry for entry in client.iter_audit_log() if search in _get_text(entry))
         entries = list(islice(matches, offset, offset + PAGE_SIZE + 1))

@@ -13,8 +13,10 @@ from celery_strategies.web.rendering import render
 DEFAULT_BACKLOG = {"alerts": 2, "reports": 6, "exports": 4}
 MAX_JOBS_PER_QUEUE = 12
 #: The number of jobs of each simulated tenant, and the most slots that they can share.
-HEAVY_JOBS, LIGHT_JOBS, MAX_SLOTS = 100, 20, 64
-DESCRIPTIONS = {name: each.order.__doc__ for name, each in DEFINITIONS.items()}
+HEAVY_JOBS = 100
+LIGHT_JOBS = 20
+MAX_SLOTS = 64
+DESCRIPTIONS = {name: definition.order.__doc__ for name, definition in DEFINITIONS.items()}
 
 blueprint = Blueprint("simulator", __name__)
 
@@ -28,10 +30,12 @@ def simulate() -> Response:
     strategy = request.args.get("strategy") or STRATEGIES[0]
     if strategy not in STRATEGIES:
         raise ValueError(f"strategy must be one of {', '.join(STRATEGIES)}")
-    slots, run_time = get_integer("slots", 4), get_integer("run_time", 60)
+    slots = get_integer("slots", 4)
+    run_time = get_integer("run_time", 60)
     if not 1 <= slots <= MAX_SLOTS:
         raise ValueError(f"slots must be from 1 to {MAX_SLOTS}")
-    heavy, light = LoggedJob(0, "heavy", run_time), LoggedJob(1, "light", 1)
+    heavy = LoggedJob(0, "heavy", run_time)
+    light = LoggedJob(1, "light", 1)
     rows = compare_disciplines([heavy] * HEAVY_JOBS + [light] * LIGHT_JOBS, slots)
     return render(
         "simulator.html",

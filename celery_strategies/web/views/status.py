@@ -66,7 +66,8 @@ def list_queues() -> Response:
 @blueprint.get("/queue")
 def show_queue() -> Response:
     """Show one queue, with its own tenants and tasks."""
-    snapshot, name = get_snapshot(), request.args["name"]
+    snapshot = get_snapshot()
+    name = request.args["name"]
     queue = snapshot.queues.get(name) or abort(404, f"There is no queue {name}.")
     tasks = [
         replace(snapshot.tasks[name], activity=activity)
@@ -98,7 +99,8 @@ def list_tasks() -> Response:
 @blueprint.get("/task")
 def show_task() -> Response:
     """Show one task, in total and by queue."""
-    snapshot, name = get_snapshot(), request.args["name"]
+    snapshot = get_snapshot()
+    name = request.args["name"]
     if name not in snapshot.tasks:
         abort(404, f"No worker knows the task {name}, and it has not run.")
     return render(
@@ -130,8 +132,10 @@ def list_limits() -> Response:
 @blueprint.get("/failures")
 def list_failures() -> Response:
     """List the failed jobs of all queues, or of ``queue``, by error and task."""
-    snapshot, name = get_snapshot(), request.args.get("queue") or None
-    queues, cache = snapshot.select_queues(name), get_dashboard().cache(_group_failures, name)
+    snapshot = get_snapshot()
+    name = request.args.get("queue") or None
+    queues = snapshot.select_queues(name)
+    cache = get_dashboard().cache(_group_failures, name)
     groups = cache.get()
     return render(
         "failures.html",

@@ -22,20 +22,24 @@ DEFAULT_CHART_PERIOD = "2 h"
 @blueprint.get("/tenants")
 def list_tenants() -> Response:
     """List the tenants of all queues, or of ``queue``, by their slot time."""
-    snapshot, name = get_snapshot(), request.args.get("queue") or None
+    snapshot = get_snapshot()
+    name = request.args.get("queue") or None
     queues = snapshot.select_tenant_queues(name)
     charts = Charts(snapshot, name, DEFAULT_CHART_PERIOD)
     table = build_table(build_rows(queues, charts.whole), columns.USAGE_COLUMNS)
-    crowding = {each.tenant for each in find_crowding(snapshot)}
+    crowding = {entry.tenant for entry in find_crowding(snapshot)}
     return render("tenants.html", table=table, queues=queues, charts=charts, crowding=crowding)
 
 
 @blueprint.get("/tenant")
 def show_tenant() -> Response:
     """Show one tenant in all queues. The snapshot lacks a tenant without jobs, which can be paused all the same."""
-    snapshot, name = get_snapshot(), request.args["name"]
+    snapshot = get_snapshot()
+    name = request.args["name"]
     charts = Charts(snapshot, default=DEFAULT_CHART_PERIOD)
-    findings = [each for each in check_crowding(snapshot) if each.target.get("tenant") == name]
+    findings = [
+        finding for finding in check_crowding(snapshot) if finding.target.get("tenant") == name
+    ]
     if any(queue.unlisted for queue in snapshot.queues.values()):
         with get_dashboard().open_client() as client:
             g.snapshot = snapshot = client.get_snapshot(tenant=name)
