@@ -315,7 +315,7 @@ LIFECYCLE_MUTATIONS = {
         "broker/lua/jobs/_reservations.lua", "superseded.mark_earlier(reservation)"
     ),
     "oldest-job-speaks-for-the-id": Mutation(
-        "admin/client.py", "finished_at, published_at,", "finished_at, -published_at,"
+        "admin/lookup.py", "finished_at, published_at,", "finished_at, -published_at,"
     ),
     "ignored-job-succeeds": Mutation("execution/delivery.py", '"ignored"', '"succeeded"'),
     "purge-deletes-scheduled-jobs": Mutation(
