@@ -83,7 +83,8 @@ class RedisConnection:
         self._used_at = 0.0
         self._lock = threading.Lock()
         #: When an attempt to connect has last failed, in ``time.monotonic()`` seconds, and why.
-        self.connect_failed_at, self.connect_error = 0.0, ""
+        self.connect_failed_at = 0.0
+        self.connect_error = ""
         #: Whether to resend once if an open connection turns out to be dead, as a rarely used one often is.
         self.retry_stale = False
         #: Seconds for which to resend while a cluster redirects the call. Slots and the sidecar retry by themselves.
@@ -179,12 +180,13 @@ class RedisConnection:
 
     def _round_trip(self, commands: Sequence[Command]) -> list[Reply]:
         """Send commands, read all pending replies, and return the replies to these commands."""
-        raw = self._send(commands)
-        replies, is_demoted = [], False
+        redis_connection = self._send(commands)
+        replies = []
+        is_demoted = False
         try:
             while self._pending_replies:
                 try:
-                    replies.append(self._read_reply(raw))
+                    replies.append(self._read_reply(redis_connection))
                 except ResponseError as error:
                     if self._pending_replies <= len(commands):
                         _name_wrong_key(error, commands[-self._pending_replies])
@@ -200,13 +202,14 @@ class RedisConnection:
             self.close()  # Reconnecting finds the new primary.
         return replies[-len(commands) :]
 
-    def _read_reply(self, raw: AbstractConnection) -> Reply:
+    def _read_reply(self, redis_connection: AbstractConnection) -> Reply:
         """Block until the next reply arrives, and return it."""
-        return raw.read_response()
+        return redis_connection.read_response()
 
     def _send(self, commands: Sequence[Command]) -> AbstractConnection:
         """Write commands to the socket, connecting first if necessary, and return the connection used."""
-        data, self._used_at = pack_commands(commands), time.monotonic()
+        data = pack_commands(commands)
+        self._used_at = time.monotonic()
         if self._raw is None:
             self._server_index = self._connector.server_index
             try:

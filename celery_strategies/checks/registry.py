@@ -28,10 +28,27 @@ CheckT = TypeVar("CheckT", bound=Check)
 
 CHECKS: dict[Check, Scope] = {}
 #: These findings stay until someone changes the configuration. They explain no sudden outage.
-ADVICE: frozenset[Kind] = frozenset((
-    "compatibility", "connections", "consumer class", "custom strategy", "event loop", "eviction", "fair share",
-    "limits", "long tasks", "order", "persistence", "polling", "queue expiry", "server", "signals", "tasks", "versions",
-))  # fmt: skip
+ADVICE: frozenset[Kind] = frozenset(
+    (
+        "compatibility",
+        "connections",
+        "consumer class",
+        "custom strategy",
+        "event loop",
+        "eviction",
+        "fair share",
+        "limits",
+        "long tasks",
+        "order",
+        "persistence",
+        "polling",
+        "queue expiry",
+        "server",
+        "signals",
+        "tasks",
+        "versions",
+    )
+)
 
 
 @dataclass(frozen=True)
@@ -72,7 +89,7 @@ class Finding:
 
 def remove_silenced(findings: Iterable[Finding], settings: Settings) -> list[Finding]:
     """Return the findings that ``strategies_silenced_checks`` does not name."""
-    return [each for each in findings if each.check not in settings.silenced_checks]
+    return [finding for finding in findings if finding.check not in settings.silenced_checks]
 
 
 def register(scope: Scope) -> Callable[[CheckT], CheckT]:

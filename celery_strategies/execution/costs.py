@@ -48,7 +48,8 @@ def settle_cost(cost: float, limit: str | None = None) -> Awaitable[None]:
     """
     if not is_valid_cost(cost):
         raise LimitError(f"settle_cost: cost = {cost!r}: must be {COST_RULE}")
-    delivery, call = get_current_delivery(), coroutines.direct_call.get()
+    delivery = get_current_delivery()
+    call = coroutines.direct_call.get()
     if call or not isinstance(delivery, TaskDelivery) or upstream.is_nested(delivery.request.task):
         if task := call[0] if call else task_stack.top:
             get_cost_limit_name(task, limit)
@@ -58,9 +59,11 @@ def settle_cost(cost: float, limit: str | None = None) -> Awaitable[None]:
             )
         return DONE
     name = get_cost_limit_name(delivery.request.task, limit)
-    for each in delivery.limits:  # None matches if the job's key exempts it.
-        if each.cost is not None and (each.name == name or each.name.startswith(f"{name}[")):
-            delivery.real_costs[each.name] = float(cost)
+    for job_limit in delivery.limits:  # None matches if the job's key exempts it.
+        if job_limit.cost is not None and (
+            job_limit.name == name or job_limit.name.startswith(f"{name}[")
+        ):
+            delivery.real_costs[job_limit.name] = float(cost)
     if coroutines.event_loop.is_current():
         return Reply(asyncio.get_running_loop().run_in_executor(None, _send, delivery))
     _send(delivery)

@@ -56,9 +56,9 @@ class Attempt:
     error: BaseException | None = None
 
 
-def read_job(raw: bytes, queue: str, channel: Any, settings: Settings) -> Attempt:
+def read_job(raw_message: bytes, queue: str, channel: Any, settings: Settings) -> Attempt:
     """Decode a stored message, including its body, with a channel of the app's connection."""
-    envelope = decode_envelope(raw)
+    envelope = decode_envelope(raw_message)
     body = Message(envelope, channel=channel).decode()
     if isinstance(body, dict):  # Task protocol 1 keeps all fields in the body.
         envelope["headers"] = {**(envelope["headers"] or {}), **body}
@@ -121,7 +121,8 @@ class HeldDelivery(TaskDelivery):
         if self.is_held:
             return
         if isinstance(outcome, Aborted) and self.outcome is None and not self.has_failed:
-            self.error, self.has_failed = StrategiesError(outcome.reason), True
+            self.error = StrategiesError(outcome.reason)
+            self.has_failed = True
         super().settle(outcome)
 
     def close(self) -> None:
@@ -149,7 +150,8 @@ class HeldDelivery(TaskDelivery):
         try:
             result = trace()
         except BaseException as escaped:
-            self.error, self.has_failed = escaped, True
+            self.error = escaped
+            self.has_failed = True
             raise
         has_stopped = isinstance(self.hooks, JobCheckpointer) and self.hooks.has_stopped(result)
         if result[0] and not has_stopped:

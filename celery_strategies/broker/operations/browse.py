@@ -20,7 +20,8 @@ from celery_strategies.broker.store.base import PAGE_SIZE, SCAN_SIZE
 from celery_strategies.utils import batched
 
 #: The most bytes and the most messages of one read from Kombu's keys.
-MAX_BATCH_BYTES, MAX_BATCH_SIZE = 500_000, 500
+MAX_BATCH_BYTES = 500_000
+MAX_BATCH_SIZE = 500
 #: The body of a message, or the length that stands for it, begins within this many bytes.
 BODY_OFFSET = 50
 BODY_START = re.compile(rb'"body": "')
@@ -80,10 +81,10 @@ def _get_stored_size(message: bytes) -> int:
     return len(message) + (int(omitted[1]) if omitted else 0)
 
 
-def parse_envelope(raw: bytes) -> Envelope:
+def parse_envelope(raw_message: bytes) -> Envelope:
     """Decode a stored message, but not its body. Return an empty envelope if it is not a JSON object."""
     try:
-        envelope = decode_envelope(raw)
+        envelope = decode_envelope(raw_message)
     except Exception:  # A typed value may be invalid in any way.
         return {}
     return envelope if isinstance(envelope, dict) else {}
@@ -107,7 +108,11 @@ class ListCursor:
         # Equal messages are possible, so prefer the position where the last one was.
         if 0 < expected <= len(batch) and batch[expected - 1] == self._last:
             return expected
-        unknown = (index for index, raw in enumerate(batch) if hash(raw) not in self._hashes)
+        unknown = (
+            index
+            for index, raw_message in enumerate(batch)
+            if hash(raw_message) not in self._hashes
+        )
         return next(unknown, len(batch))
 
     def count_returned(self, unread: Sequence[bytes]) -> int:
@@ -115,7 +120,9 @@ class ListCursor:
 
         Such a job is unknown, so the known messages behind it are read a second time.
         """
-        known = [index for index, raw in enumerate(unread) if hash(raw) in self._hashes]
+        known = [
+            index for index, raw_message in enumerate(unread) if hash(raw_message) in self._hashes
+        ]
         if not known or known[0] == 0:
             return 0
         return known[-1] + 1
@@ -126,10 +133,10 @@ class ListCursor:
         self._hashes.update(map(hash, batch))
         self._last = batch[-1] if batch else b""
 
-    def note_removed(self, raw: bytes) -> None:
+    def note_removed(self, raw_message: bytes) -> None:
         """Take into account that a message which was read has left the list."""
         self.position = max(0, self.position - 1)
-        self._hashes.discard(hash(raw))
+        self._hashes.discard(hash(raw_message))
 
 
 class MessageReader:
@@ -142,7 +149,8 @@ class MessageReader:
 
     def __init__(self, store: Store, *, with_bodies: bool = True) -> None:
         self.with_bodies = with_bodies
-        self.store, self._execute = store, store.connection.execute
+        self.store = store
+        self._execute = store.connection.execute
         #: For Kombu's keys. It follows the size of the messages that were read last.
         self._batch_size = 8
         #: Of the list that was read last.
@@ -160,15 +168,15 @@ class MessageReader:
 
     def peek(self, lists: Sequence[JobList]) -> Iterator[tuple[JobList, StoredJob]]:
         """Yield the next job of each list that is not empty."""
-        parts = [each for each in lists if each.is_subqueue]
-        commands = [("ZRANGEBYSCORE", each.key, *each.scores, "LIMIT", 0, 1) for each in parts]
+        parts = [job_list for job_list in lists if job_list.is_subqueue]
+        commands = [("ZRANGEBYSCORE", part.key, *part.scores, "LIMIT", 0, 1) for part in parts]
         replies = zip(execute_batched(self.store, commands), parts, strict=True)
-        by_reference = {reply[0]: each for reply, each in replies if reply}
+        by_reference = {reply[0]: job_list for reply, job_list in replies if reply}
         for record in self.read_records(list(by_reference)):
             yield by_reference[record.reference], StoredJob.from_record(record)
-        for each in lists:
-            if not each.is_subqueue and (first := self._read_range(each.key, 0, 1)):
-                yield each, StoredJob(first[0], None)
+        for job_list in lists:
+            if not job_list.is_subqueue and (first := self._read_range(job_list.key, 0, 1)):
+                yield job_list, StoredJob(first[0], None)
 
     def sample(self, job_list: JobList, step: int) -> Iterator[bytes]:
         """Yield one in *step* messages of one of Kombu's lists."""
@@ -200,7 +208,12 @@ class MessageReader:
                 "LRANGE", job.job_list.key, -job.jobs_ahead - 1, -job.jobs_ahead - 1
             )
         return next(
-            (raw for raw in found if StoredJob(raw, None).fingerprint == job.fingerprint), None
+            (
+                raw_message
+                for raw_message in found
+                if StoredJob(raw_message, None).fingerprint == job.fingerprint
+            ),
+            None,
         )
 
     def scan_references(self, prefix: str) -> Iterator[list[bytes]]:
@@ -223,20 +236,23 @@ class MessageReader:
 
     def _iter_subqueue(self, job_list: JobList) -> Iterator[list[StoredJob]]:
         """Yield the jobs in one part of a subqueue, but none that joins it after the first read."""
-        key, (start, end), count = job_list.key, job_list.scores, 0
+        key = job_list.key
+        (start, end) = job_list.scores
+        count = 0
         options = ("WITHSCORES", "LIMIT", 0)
         if not (last := self._execute("ZREVRANGEBYSCORE", key, end, start, *options, 1)):
             return
         while flat := self._execute("ZRANGEBYSCORE", key, start, last[1], *options, PAGE_SIZE):
             positions = {reference: i for i, reference in enumerate(flat[::2], count)}
             yield [
-                StoredJob.from_record(each, job_list, positions[each.reference])
-                for each in self.read_records(flat[::2])
-                if each.state is RecordState.QUEUED and each.subqueue == job_list.subqueue
+                StoredJob.from_record(record, job_list, positions[record.reference])
+                for record in self.read_records(flat[::2])
+                if record.state is RecordState.QUEUED and record.subqueue == job_list.subqueue
             ]
             if flat[-1] == last[1]:
                 return
-            start, count = f"({flat[-1].decode()}", count + len(positions)
+            start = f"({flat[-1].decode()}"
+            count += len(positions)
 
     def _iter_kombu_list(self, queue: str, job_list: JobList) -> Iterator[list[StoredJob]]:
         """Yield the messages of one of Kombu's lists, up to as many as the list had when it was measured."""
@@ -256,7 +272,10 @@ class MessageReader:
             cursor.advance(batch, offset)
             if new := batch[known : known + remaining]:
                 positions = enumerate(new, offset + known)
-                yield [StoredJob(raw, queue, None, job_list, ahead) for ahead, raw in positions]
+                yield [
+                    StoredJob(raw_message, queue, None, job_list, ahead)
+                    for ahead, raw_message in positions
+                ]
             if len(batch) < size:
                 return
             remaining -= len(new)
@@ -286,26 +305,32 @@ class MessageReader:
         keys = self.store.keys
         ranges = [(keys.job_set(queue, state), b"")]
         if tenant is not None:
-            prefixes = (get_tenant_range(each, state.value) for each in (tenant, ID_SEPARATOR))
+            prefixes = (get_tenant_range(name, state.value) for name in (tenant, ID_SEPARATOR))
             ranges = [(keys.by_tenant(queue), prefix) for prefix in prefixes]
         parts = [self._iter_members(key, prefix, last) for key, prefix in ranges]
         members = heapq.merge(*parts, reverse=last is None)
         for page in batched(members, PAGE_SIZE):
-            records = self.read_records([parse_member(each)[1] for each in page])
-            yield [StoredJob.from_record(each) for each in records if each.state is state]
+            records = self.read_records([parse_member(member)[1] for member in page])
+            yield [StoredJob.from_record(record) for record in records if record.state is state]
 
     def _iter_members(self, key: str, prefix: bytes, last: bytes | None) -> Iterator[bytes]:
         """Yield what follows a prefix in the members of a sorted set, in the order of :meth:`iter_set`."""
-        command, start, end = "ZREVRANGEBYLEX", b"(%s\xff" % prefix, b"[" + prefix
-        if last is not None:
-            command, start, end = "ZRANGEBYLEX", end, end + last
+        if last is None:
+            command = "ZREVRANGEBYLEX"
+            start = b"(%s\xff" % prefix
+            end = b"[" + prefix
+        else:
+            command = "ZRANGEBYLEX"
+            start = b"[" + prefix
+            end = start + last
         while page := self._execute(command, key, start, end, "LIMIT", 0, PAGE_SIZE):
             yield from (member.removeprefix(prefix) for member in page)
             start = b"(" + page[-1]
 
     def iter_stock_reservations(self) -> Iterator[list[StoredJob]]:
         """Yield batches of the messages that stock workers hold, from all queues."""
-        key, cursor = self.store.keys.unacked, b"0"
+        key = self.store.keys.unacked
+        cursor = b"0"
         while True:
             cursor, flat = self._execute("HSCAN", key, cursor, "COUNT", self._batch_size)
             self._adapt(flat[1::2])

@@ -272,9 +272,16 @@ class ReservationOperations(BaseStore):
         traceback: str = "",
     ) -> bool:
         """End a reservation, keep its message as failed, and log the reason."""
-        text, trace = (each.encode(errors="backslashreplace") for each in (reason, traceback))
+        encoded_reason = reason.encode(errors="backslashreplace")
+        encoded_traceback = traceback.encode(errors="backslashreplace")
         reply = self.run_script(
-            "fail_job", tag.encode(), text, cause.value, int(started), None, trace
+            "fail_job",
+            tag.encode(),
+            encoded_reason,
+            cause.value,
+            int(started),
+            None,
+            encoded_traceback,
         )
         _log_failed_job(reply)
         return bool(reply)
@@ -304,7 +311,8 @@ class ReservationOperations(BaseStore):
         reply = self.run_script("claim_report", now * 1000, claim_ms, *queues)
         if not reply:
             return None
-        record, now_ms = JobRecord.parse(*reply[:3]), reply[3]
+        record = JobRecord.parse(*reply[:3])
+        now_ms = reply[3]
         if record.state is RecordState.UNREPORTED:
             return CancelledJob.from_record(record)
         failure = record.fields["failure"]
@@ -346,7 +354,7 @@ class ReservationOperations(BaseStore):
         """
         reservation = self.get_reservation(tag)
         records = self.read_records([reservation.reference.encode()] if reservation else [])
-        envelope = next((json.loads(each.render()) for each in records), None)
+        envelope = next((json.loads(record.render()) for record in records), None)
         key = self.keys.worker(tag.worker_id)
         return envelope, not self.connection.execute("HEXISTS", key, tag.encode())
 
@@ -357,5 +365,6 @@ def _log_failed_job(reply: int | list[bytes]) -> None:
         queue, reason = (part.decode(errors="replace") for part in reply)
         logger.error(
             "A job of queue %s was kept as failed: %s. See `celery strategies jobs list --state failed`",
-            *(queue, reason),
+            queue,
+            reason,
         )
