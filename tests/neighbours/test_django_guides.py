@@ -150,9 +150,28 @@ def test_each_job_runs_in_the_scope_of_its_tenant(project):
     project.run("celery -A proj worker -P strategies -c 1", "ScopeError", "no tenant")
 
 
-def test_an_overlay_configures_an_app_that_does_not_know_the_package(project):
+OVERLAY_CHECK = """
+from proj.celery import app
+from celery_strategies.settings import load_settings
+settings = load_settings(app.conf)
+print(settings.strategy, settings.fair_share_by, settings.fair_share.__name__, *app.conf.strategies_limits)
+"""
+
+
+@pytest.mark.parametrize("package_imports_app", [True, False])
+def test_an_overlay_configures_an_app_that_does_not_know_the_package(project, package_imports_app):
+    module = project.directory / "proj/celery.py"
+    lines = module.read_text().splitlines(keepends=True)
+    module.write_text("".join(line for line in lines if "celery_strategies" not in line))
+    if not package_imports_app:
+        module.with_name("__init__.py").write_text("")
     project.add("proj/settings.py", "INSTALLED_APPS.remove('celery_strategies')\n")
     project.follow("An app that you don't maintain")
+    project.env["DJANGO_SETTINGS_MODULE"] = "overlay"
+    expected = "least_busy time get_organizer tasks"
+    project.execute(OVERLAY_CHECK, expected)
+    # Here Celery imports the overlay, so setup() is called while the app loads its configuration.
+    project.run("python script.py", expected, "without manage.py")
 
 
 BLOCKING_TASK = """

@@ -2,9 +2,10 @@
 
 import os
 
+from pretix.celery_app import app
 from pretix.settings import *  # noqa: F403
 
-import celery_strategies  # noqa: F401
+import celery_strategies
 
 
 def get_organizer(job):
@@ -19,8 +20,7 @@ def get_organizer(job):
 
 
 CELERY_STRATEGIES_PRIORITY_ACROSS_QUEUES = True
-if os.environ["FAIR_SHARE"] == "1":
-    CELERY_STRATEGIES_FAIR_SHARE = get_organizer
+celery_strategies.setup(app, tenant=get_organizer if os.environ["FAIR_SHARE"] == "1" else False)
 
 # The rest serves the test.
 EMAIL_BACKEND = "pretix_shop.JournalBackend"
