@@ -44,7 +44,7 @@ SERVER_COMMAND = re.compile(
 )
 #: Commands that are safe to poll.
 READ_ONLY_COMMAND = re.compile(
-    r" strategies (status|tasks|tenants|limits|explain|jobs (list|show|errors))\b"
+    r" strategies (status|tasks|tenants|limits|explain|jobs (list|show|failures))\b"
 )
 TIME = re.compile(r"\b\d\d:\d\d:\d\d(,\d+)?")
 #: Runs a file in the namespace of proj.py and validates the resulting settings.

@@ -49,6 +49,25 @@ for number in itertools.count():
     proj.notes.rpush("test:sent", f"{tenant}-{number}")
     time.sleep(0.05)
 """
+#: A task whose arguments do not name a tenant. It retries once.
+STEP = """
+@app.task(bind=True)
+def step(self, label):
+    notes.rpush(f"test:{label}", self.request.delivery_info["routing_key"])
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+"""
+WORKFLOWS = """
+from celery_strategies import tenant
+from proj import step, work
+
+for name in ("acme", "coil"):
+    (work.si(name) | step.si(f"{name}:positional")).delay()
+    (work.si(name=name) | step.si(f"{name}:keyword")).delay()
+    with tenant(name):
+        step.delay(f"{name}:block")
+    step.apply_async([f"{name}:header"], headers={"fair_key": name})
+"""
 
 pytestmark = pytest.mark.slow
 
@@ -135,6 +154,22 @@ def test_the_trial_the_switch_and_a_rollback_run_each_job_once(runner, server, t
     wait_until(lambda: sent <= {*read("ends")}, "all jobs have run")
     started = [each.split()[0] for each in read("starts")]
     assert sorted(started) == sorted(read("ends")) == sorted({*started})
+
+
+def test_blocks_and_chains_follow_their_tenant_into_the_trial_and_retries_stay(
+    runner, server, tmp_path
+):
+    _doctor, workers, router, _call = parse_section(GUIDE, "3. Start a trial queue")
+    with (tmp_path / "proj.py").open("a") as project:
+        project.write(STEP)
+    runner.run_page(GUIDE, blocks=[router, workers])
+    (tmp_path / "workflows.py").write_text(WORKFLOWS)
+    runner.run("python workflows.py", "", "")
+    wait_until(lambda: server.client.llen("test:ends") == 12, "all jobs have run")
+    for source in ("positional", "keyword", "block", "header"):
+        queue = "celery" if source == "header" else "trial"
+        assert server.client.lrange(f"test:acme:{source}", 0, -1) == [queue] * 2, source
+        assert server.client.lrange(f"test:coil:{source}", 0, -1) == ["celery"] * 2, source
 
 
 @pytest.mark.parametrize("fair_share", [True, False])
