@@ -62,6 +62,8 @@ def run_redis(directory: Path) -> Iterator[str]:
         reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reservation.bind(("127.0.0.1", 0))
         port = str(reservation.getsockname()[1])
+        if sys.platform != "linux":
+            reservation.close()  # macOS and the BSDs refuse a second bind to the same address.
         options = ("--bind", "127.0.0.1", "--port", port, "--save", "", "--dir", str(directory))
         with run_program("redis-server", *options, ready="Ready to accept connections"):
             yield f"redis://127.0.0.1:{port}/0"

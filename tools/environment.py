@@ -106,7 +106,10 @@ def install_redis(prefix: Path) -> None:
         launcher.chmod(0o755)
         report(f"Using {version} as {launcher}")
         return
-    advice = "Install Redis or Valkey with your package manager, then run this command again."
+    if sys.platform == "darwin":
+        advice = "Install Redis with Homebrew (`brew install redis`), then run this command again."
+    else:
+        advice = "Install Redis or Valkey with your package manager, then run this command again."
     raise InstallError("\n".join(["Could not obtain a Redis server:", *errors, advice]))
 
 

@@ -52,6 +52,18 @@ jobs:
       - run: sudo .ci/install-packages
       - run: uvx --with tox-uv tox run -e upstream
 
+  macos:
+    name: the example on macOS
+    runs-on: macos-15
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: brew install redis
+      - run: python3 example_project/run.py
+
   checker:
     name: random faults
     runs-on: ubuntu-24.04

@@ -117,3 +117,12 @@ def test_error_lists_every_source_of_redis_that_failed(tmp_path, monkeypatch):
         environment.InstallError, match=r"(?s)valkey.*apt-get.*conda.*Install Redis"
     ):
         environment.install_redis(tmp_path)
+
+
+@pytest.mark.parametrize("platform", ["darwin", "linux"])
+def test_homebrew_is_suggested_only_on_macos(tmp_path, monkeypatch, platform):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(sys, "platform", platform)
+    with pytest.raises(environment.InstallError) as caught:
+        environment.install_redis(tmp_path)
+    assert ("brew install redis" in str(caught.value)) == (platform == "darwin")

@@ -214,7 +214,7 @@ def test_a_missing_app_is_explained(monkeypatch):
 def test_valkey_is_found_and_a_missing_or_failing_server_is_explained(monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv("REDIS_SERVER", raising=False)
-    with pytest.raises(StrategiesError, match="neither redis-server nor valkey-server is on PATH"):
+    with pytest.raises(StrategiesError, match=r"nor valkey-server is on PATH.*brew install redis"):
         server.TemporaryRedis()
     (tmp_path / "valkey-server").write_text("#!/bin/sh\necho Bad directive\n")
     (tmp_path / "valkey-server").chmod(0o755)
