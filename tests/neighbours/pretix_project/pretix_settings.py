@@ -20,6 +20,8 @@ def get_organizer(job):
 
 
 CELERY_STRATEGIES_PRIORITY_ACROSS_QUEUES = True
+# When sharing by time, the order would depend on how long each mail takes.
+CELERY_STRATEGIES_FAIR_SHARE_BY = "jobs"
 celery_strategies.setup(app, tenant=get_organizer if os.environ["FAIR_SHARE"] == "1" else False)
 
 # The rest serves the test.
