@@ -708,7 +708,7 @@ class Client:
         reject_wildcard(stores, target)
         for store in stores:
             store.pause(target.pause_id, until_ms)
-        self._audit("pause", **target._asdict(), seconds=to_seconds(duration))
+        self._audit("pause", **target._asdict(), duration=to_seconds(duration))
         return Change(
             f"{target.describe()} is {format_pause(until_ms / 1000)}", check_tenant(stores, target)
         )

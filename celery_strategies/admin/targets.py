@@ -43,7 +43,7 @@ def find_stores(
                 stores.append(other_store)
     if tenant not in (None, ALL_TENANTS) and not _find_tenant_queues(stores, queue):
         raise StrategiesError(
-            f"{queue} has no tenants: set strategies_fair_share and restart its workers"
+            f"{queue} has no tenants yet: start its workers with -P strategies and strategies_fair_share"
         )
     return stores
 

@@ -57,7 +57,7 @@ ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
 #: Commands that revoke jobs, and may terminate them.
 REVOKE_COMMANDS = ("revoke", "revoke_by_stamped_headers", "terminate", TERMINATE_COMMAND)
 #: Not in Celery's registry, where they would reach stock workers, and replace an app's commands of the same names.
-OWN_COMMANDS = {"limit", "pause", "resume"}
+OWN_COMMANDS = {"set_limit", "pause", "resume"}
 #: Commands that concern jobs or tasks rather than the worker that receives them.
 FLEET_COMMANDS = (*OWN_COMMANDS, *REVOKE_COMMANDS)
 #: The key under which an error reply lists the partitions in which the command has nevertheless succeeded.
@@ -127,7 +127,7 @@ class ControlStore:
                 error,
             )
 
-    def limit(self, app: Celery, /, **names: object) -> Mapping[str, object]:
+    def set_limit(self, app: Celery, /, **names: object) -> Mapping[str, object]:
         """Override the parts ``to``, ``rate`` and ``burst`` of a target's limit, as ``Client.set_limit`` does."""
         parts = {part: names.pop(part) for part in PARTS if part in names}
         override = Override.parse(app, Target.parse(names), parts)

@@ -56,7 +56,7 @@ def test_remote_control_warns_of_a_name_that_the_worker_does_not_know(make_worke
     assert "warning" not in worker.control("pause", queue="jobs")
     assert "jbos" in worker.control("pause", queue="jbos")["warning"]
     assert "wrok" in worker.control("resume", task="wrok")["warning"]
-    assert "declares the limit work" in worker.control("limit", task="work", to=1)["warning"]
+    assert "declares the limit work" in worker.control("set_limit", task="work", to=1)["warning"]
 
 
 def test_an_invalid_actor_is_refused_before_any_change(app):

@@ -111,7 +111,7 @@ def test_rollback_restores_all_jobs_once_no_consumer_is_left(
         ("pause --task wrk", "Error: unknown task wrk; did you mean work?\n"),
         (
             "pause --queue jobs --tenant acme",
-            "Error: jobs has no tenants: set strategies_fair_share and restart its workers\n",
+            "Error: jobs has no tenants yet: start its workers with -P strategies and strategies_fair_share\n",
         ),
         ("set-limit --task wrk --to 3", "Error: unknown task limit wrk; did you mean work?\n"),
         (

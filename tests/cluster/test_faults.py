@@ -319,7 +319,9 @@ def test_the_remote_limit_command_goes_on_after_a_partition_has_failed(
     client.execute_command("ACL SETUSER", "default", "-@scripting")
     try:
         arguments = {"task": "work", "to": 7}
-        [reply] = app.control.broadcast("limit", arguments, [worker.name], reply=True, timeout=10)
+        [reply] = app.control.broadcast(
+            "set_limit", arguments, [worker.name], reply=True, timeout=10
+        )
     finally:
         client.execute_command("ACL SETUSER", "default", "+@scripting")
     assert "partition a" in reply[worker.name]["error"]
@@ -339,7 +341,7 @@ def test_a_limit_for_a_stalled_partition_is_audited_with_its_unknown_outcome(
 
     def set_limit(value):
         arguments = {"queue": "reports", "to": value}
-        return app.control.broadcast("limit", arguments, [worker.name], reply=True, timeout=30)
+        return app.control.broadcast("set_limit", arguments, [worker.name], reply=True, timeout=30)
 
     set_limit(1)  # Opens the connection.
     client = cluster.get_primary("a").client

@@ -179,7 +179,7 @@ def test_a_worker_refuses_queues_and_limits_of_other_partitions(cluster, app, ma
     options = {"reply": True, "destination": [worker.name], "timeout": 10}
     [reply] = app.control.add_consumer("reports", **options)
     assert "only the queues of partition a" in reply[worker.name]["error"]
-    [reply] = app.control.broadcast("limit", arguments={"queue": "jobs", "to": 1}, **options)
+    [reply] = app.control.broadcast("set_limit", arguments={"queue": "jobs", "to": 1}, **options)
     assert "spread over the partitions a, b" in reply[worker.name]["error"]
 
     map_queues(reports=["a", "b"])
@@ -219,7 +219,7 @@ def test_the_remote_limit_command_reaches_a_partition_without_workers(
     map_queues(jobs="a", reports="b")
     worker = start(pool="solo")
     arguments = {"task": "limited", "to": 7}
-    app.control.broadcast("limit", arguments, [worker.name], reply=True, timeout=10)
+    app.control.broadcast("set_limit", arguments, [worker.name], reply=True, timeout=10)
     assert cluster.get_primary("b").client.exists("{b}:strategies:overrides")
 
 

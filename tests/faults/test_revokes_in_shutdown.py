@@ -69,7 +69,7 @@ def test_the_only_worker_stores_revokes_and_terminates_jobs(app, broker, start_w
 
     app.control.add_consumer("reports")
     app.control.pool_grow()
-    app.control.broadcast("limit", {"queue": "jobs", "to": 1})
+    app.control.broadcast("set_limit", {"queue": "jobs", "to": 1})
     app.control.revoke("waits")
     wait_until(lambda: broker.client.zscore("strategies:revoked", "waits"), "the revoke is stored")
     assert not broker.client.exists("strategies:overrides")

@@ -336,7 +336,7 @@ def test_jobs_yield_within_their_slice_to_a_limit_or_pause_of_their_tenant(make_
         long.apply_async([queue, 9], queue=queue, **of("a"))
     worker.drain()
     assert tick(worker) == []
-    assert "ok" in worker.control("limit", tenant="a", to="50%")
+    assert "ok" in worker.control("set_limit", tenant="a", to="50%")
     assert tick(worker) == [0]
     worker.control("pause", tenant="a")
     assert tick(worker) == [1]

@@ -133,7 +133,7 @@ def test_a_solo_worker_refuses_to_grow_or_shrink(start_worker, control, send, lo
 def test_commands_that_cannot_be_carried_out_are_refused(start_worker, control, send, log):
     worker = start_worker(pool="threads")
     assert "can have at most" in control(worker, "pool_grow", n=10**6)["error"]
-    assert control(worker, "limit", to=1) == {
+    assert control(worker, "set_limit", to=1) == {
         "error": "specify a queue, a tenant, both, or else a task"
     }
     assert "must be a string" in control(worker, "add_consumer", queue=None)["error"]

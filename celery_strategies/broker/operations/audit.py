@@ -50,7 +50,7 @@ class AuditEntry:
         user: As in ``Actor``.
         interface: As in ``Actor``.
         action: Such as `pause` or `delete jobs`.
-        details: The target and the values, such as `queue`, `tenant`, `task` and `seconds`. An operation on jobs has
+        details: The target and the values, such as `queue`, `tenant`, `task` and `duration`. An operation on jobs has
             its selector, and then either `changed`, or `unfinished` if it is still running or its process was killed.
             `interrupted` marks one that an error or Ctrl-C has ended.
     """

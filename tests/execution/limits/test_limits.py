@@ -60,10 +60,13 @@ def test_a_limit_changes_while_jobs_wait(app, send, make_worker, log, command):
     command("set-limit --task work --to 3")
     worker.drain()
     assert log.read() == ["a", "b", "c"]
-    assert "must be an integer of at least 1" in worker.control("limit", task="work", to=0)["error"]
-    worker.control("limit", queue="jobs", rate="1/h")
+    assert (
+        "must be an integer of at least 1"
+        in worker.control("set_limit", task="work", to=0)["error"]
+    )
+    worker.control("set_limit", queue="jobs", rate="1/h")
     assert re.search("^jobs +1/h", command("limits"), re.MULTILINE)
-    worker.control("limit", task="work", to=4)
+    worker.control("set_limit", task="work", to=4)
     worker.drain()
     assert log.read() == ["a", "b", "c", "d"]  # The fourth job uses up the rate.
     last = app.tasks["work"].delay("e")

@@ -79,8 +79,11 @@ def test_a_percentage_does_not_hold_back_the_autoscaling_signal(app, send, make_
 
 def test_remote_control_sets_a_percentage(send, make_worker):
     worker = make_worker(slots=4)
-    assert "ok" in worker.control("limit", queue="jobs", to="50%")
-    assert "must be an integer for a task" in worker.control("limit", task="work", to="5%")["error"]
+    assert "ok" in worker.control("set_limit", queue="jobs", to="50%")
+    assert (
+        "must be an integer for a task"
+        in worker.control("set_limit", task="work", to="5%")["error"]
+    )
     send("a b c", "jobs", "work", 60)
     worker.drain()
     assert len(worker.busy_slots) == 2

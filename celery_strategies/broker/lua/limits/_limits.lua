@@ -65,24 +65,23 @@ end
 function limits.get_state(limit_id, options)
   local scope, queue = ids.parse_limit(limit_id)
   options = options or queue and queues.get_options(queue) or {}
-  local stored = call('HMGET', keys.limit(limit_id), unpack(STATE_FIELDS))
-  local override, total_cost, next_start, paused_until, held_until, backoff_until, interval_ms, burst = unpack(stored)
-  local concurrency, workers, debt, head_start, kept_for, kept_until = unpack(stored, 9)
-  local declared = precedence.parse_declared(concurrency, interval_ms, burst, workers)
-  local rule = precedence.resolve(limit_id, override, declared, options)
-  concurrency = rule.percent and require('slots').get_concurrency(queue, rule.percent) or rule.concurrency
-  interval_ms = rule.interval_ms or 0
-  burst = rule.burst or 1
-  next_start = tonumber(next_start) or 0
+  local stored = commands.read_fields(keys.limit(limit_id), STATE_FIELDS)
+  local declared = precedence.parse_declared(stored.concurrency, stored.interval_ms, stored.burst, stored.workers)
+  local rule = precedence.resolve(limit_id, stored.override, declared, options)
+  local concurrency = rule.percent and require('slots').get_concurrency(queue, rule.percent) or rule.concurrency
+  local interval_ms = rule.interval_ms or 0
+  local burst = rule.burst or 1
+  local next_start = tonumber(stored.next_start) or 0
+  local paused_until = tonumber(stored.paused_until) or 0
   local now = clock.now_ms
-  if next_start > now + interval_ms * math.max(burst, tonumber(debt) or 0) then
+  if next_start > now + interval_ms * math.max(burst, tonumber(stored.debt) or 0) then
     next_start = now -- No rate gets this far ahead: the clock was set back, or the rule has changed.
   end
   -- No burst builds up during a back-off, so that the jobs then resume at the rate.
-  backoff_until = tonumber(backoff_until) or 0
+  local backoff_until = tonumber(stored.backoff_until) or 0
   next_start = math.max(next_start, backoff_until > 0 and backoff_until + interval_ms * (burst - 1) or 0)
-  local resumes_at = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0, backoff_until)
-  local kept_ms = (tonumber(kept_until) or now + KEEP_MS) - now -- It is stored once the place is free.
+  local resumes_at = math.max(paused_until, tonumber(stored.held_until) or 0, backoff_until)
+  local kept_ms = (tonumber(stored.kept_until) or now + KEEP_MS) - now -- It is stored once the place is free.
   local available_at = math.max(next_start - interval_ms * (burst - 1), resumes_at)
   local excess = concurrency and running.count(limit_id) - concurrency
   local saturated = excess and excess >= 0
@@ -97,17 +96,17 @@ function limits.get_state(limit_id, options)
     interval_ms = interval_ms,
     next_start = next_start,
     burst = burst,
-    has_costs = total_cost and true,
-    head_start = tonumber(head_start),
+    has_costs = stored.total_cost and true,
+    head_start = tonumber(stored.head_start),
     is_backing_off = backoff_until > now,
-    override = override,
-    is_paused = (tonumber(paused_until) or 0) > now,
+    override = stored.override,
+    is_paused = paused_until > now,
     is_imposed = rule.concurrency_source == 'operator',
     is_undeclared = scope == 'task' and not declared,
     concurrency = concurrency,
     percent = rule.percent,
     is_last_place = excess == -1,
-    kept_for = kept_ms > 0 and kept_ms <= KEEP_MS and kept_for,
+    kept_for = kept_ms > 0 and kept_ms <= KEEP_MS and stored.kept_for,
     kept_until = now + kept_ms,
   }
 end
@@ -302,21 +301,22 @@ local function review_expiry(limit_id)
   if not ids.is_keyed_limit(limit_id) or call('EXISTS', key) == 0 then
     return
   end
-  local stored = call('HMGET', key, 'subqueues', 'kept_until', unpack(STATE_FIELDS, 1, 8))
-  local subqueues, kept_until, override, total_cost, next_start = unpack(stored)
-  local paused_until, held_until, backoff_until, interval_ms, burst = unpack(stored, 6)
-  if override or limits.is_paused_by_operator(limit_id, (tonumber(paused_until) or 0) - clock.now_ms) then
+  local stored = commands.read_fields(key, { 'subqueues', unpack(STATE_FIELDS) })
+  local function get_number(field)
+    return tonumber(stored[field]) or 0
+  end
+  if stored.override or limits.is_paused_by_operator(limit_id, get_number('paused_until') - clock.now_ms) then
     return
   end
   -- The stored times count even if the limit has no rate now, because its rule may be about to return.
-  local after_backoff = (tonumber(backoff_until) or 0) + (tonumber(interval_ms) or 0) * ((tonumber(burst) or 1) - 1)
+  local after_backoff = get_number('backoff_until') + get_number('interval_ms') * ((tonumber(stored.burst) or 1) - 1)
   local now = clock.now_ms
-  local rate_ms = math.min(math.max(tonumber(next_start) or 0, after_backoff) + RATE_TOLERANCE_MS - now, MAX_DEBT_MS)
-  local pause_ms = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0, tonumber(kept_until) or 0) - now
+  local rate_ms = math.min(math.max(get_number('next_start'), after_backoff) + RATE_TOLERANCE_MS - now, MAX_DEBT_MS)
+  local pause_ms = math.max(get_number('paused_until'), get_number('held_until'), get_number('kept_until')) - now
   local needed_ms = math.ceil(math.max(0, rate_ms, pause_ms))
-  if subqueues or ids.parse_limit(limit_id) == 'task' and running.count(limit_id) > 0 then
+  if stored.subqueues or ids.parse_limit(limit_id) == 'task' and running.count(limit_id) > 0 then
     call('PEXPIRE', key, needed_ms + clock.DAY_MS)
-  elseif needed_ms > 0 or total_cost then
+  elseif needed_ms > 0 or stored.total_cost then
     call('PEXPIRE', key, needed_ms + IDLE_GRACE_MS)
   else
     call('DEL', key)
