@@ -65,8 +65,8 @@ MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 
 # The data layout
 
-#: Raise this when older releases would misread what the scripts store, and describe it in ``docs/operate/deploy.md``.
-LAYOUT_VERSION = 1
+#: Raise this when older releases would misread what the scripts store. ``CONTRIBUTING.md`` says how.
+LAYOUT_VERSION = 2
 #: Takes the stored version, and ``LAYOUT_VERSION``.
 LAYOUT_ERROR = (
     "Redis has version %s of the data layout, but this release of celery-strategies knows only the versions up to %s: "
