@@ -117,7 +117,7 @@ class Checkpointer:
                 "checkpoint() with a state. Give each loop a task of its own, and chain the tasks"
             )
         _, position, saved = self._read()
-        earlier = Loop(*saved or ["other code"])
+        earlier = Loop(*saved[: len(Loop._fields)]) if saved else Loop("other code")
         if position is not None and earlier.description != loop.description:
             raise CheckpointError(
                 f"checkpointed: the job cannot resume, because it has stopped in {earlier.description}, "
@@ -146,7 +146,7 @@ class Checkpointer:
             # Kombu would pass some content types, and an empty text, without any check.
             if saved.content_type not in self._accept:
                 raise ContentDisallowed(f"{saved.content_type!r} is not in accept_content")
-            owner_id, state, loop = values = loads(
+            owner_id, state, loop, *_ = loads(
                 b64decode(saved.state), saved.content_type, saved.content_encoding, self._accept
             )
             if owner_id != self._task_id:
@@ -155,7 +155,7 @@ class Checkpointer:
             reason = truncate_line(str(error))
             raise CheckpointError(f"The job's saved state cannot be read: {reason}") from error
         self._loaded_state = self._serialize(state, loop)
-        return values
+        return [owner_id, state, loop]
 
     def _prepare(self, state: object) -> Serialized | None:
         """Return the state that a checkpoint may save, if any."""

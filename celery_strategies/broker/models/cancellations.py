@@ -15,6 +15,11 @@ class CancelReason(Enum):
     CANCELLED = "cancelled"
     REVOKED = "revoked"
 
+    @classmethod
+    def _missing_(cls, value: object) -> CancelReason:
+        """Accept a reason that a later release has added."""
+        return cls.CANCELLED
+
 
 class CancelEffect(Enum):
     """What ``cancel_jobs.lua`` has done with a job."""

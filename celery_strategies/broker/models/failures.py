@@ -21,6 +21,11 @@ class FailureCause(Enum):
     #: Celery has already taken its failure path.
     REPORTED = "reported"
 
+    @classmethod
+    def _missing_(cls, value: object) -> FailureCause:
+        """Accept a cause that a later release has added."""
+        return cls.ERROR
+
 
 class Disposal(Enum):
     """What becomes of a failed job after Celery's failure path."""

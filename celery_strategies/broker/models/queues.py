@@ -130,7 +130,7 @@ class QueueOptions:
             if name in options:
                 options[name] = parse_rule(options[name])
         options["tenant_limits"] = {
-            tenant: LimitRule(**rule) for tenant, rule in options.get("tenant_limits", {}).items()
+            tenant: parse_rule(rule) for tenant, rule in options.get("tenant_limits", {}).items()
         }
         return cls(**options)
 
