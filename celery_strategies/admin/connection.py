@@ -26,6 +26,7 @@ def open_broker(app: Celery) -> PartitionStore:
     connection = app.connection_for_read()
     validate_broker(connection)
     store = open_partitions(connection, REPLY_TIMEOUT).default
+    store.partitions.checks_layout = True
     store.connection.interruptions = (SoftTimeLimitExceeded,)
     with ExitStack() as cleanup, describe_errors(app, store):
         cleanup.callback(store.close)

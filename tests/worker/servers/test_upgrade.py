@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
+import subprocess
+import sys
 import time
 from functools import partial
 
@@ -26,8 +30,9 @@ from celery_strategies.broker.probe import probe_server
 from celery_strategies.settings import Settings
 from tests.broker import conftest as broker_fixtures
 from tests.broker.fleet import KEYS
+from tests.layouts.storage import read_keys
 from tests.support.waiting import wait_until
-from tests.support.worker import ROOT
+from tests.support.worker import PYTHONPATH, ROOT, project_environment
 
 fleet = broker_fixtures.fleet
 
@@ -157,3 +162,118 @@ def test_a_worker_does_not_start_on_a_newer_layout(start_worker, newer_layout):
     worker = start_worker(wait=False)
     assert wait_until(worker.process.poll, "the worker has failed", 90) == 1
     assert REFUSAL in worker.log()
+
+
+HOLDING_PROJECT = """
+import pathlib, time
+from tests.support.project import app, write
+
+@app.task(name="hold", acks_late=True, reject_on_worker_lost=True)
+def hold():
+    write("held")
+    while not pathlib.Path("release").exists():
+        time.sleep(0.05)
+    write("released")
+"""
+
+
+def test_a_worker_that_meets_a_newer_layout_finishes_its_job_and_takes_no_other(
+    app, redis, start_worker, send, log, tmp_path
+):
+    (tmp_path / "holding.py").write_text(HOLDING_PROJECT)
+    worker = start_worker(project="holding", slots=2, strategies_lease=3)
+    app.send_task("hold")
+    log.wait(1)
+    redis.client.incr(KEYS.layout)
+    worker.wait_for_line(REFUSAL)
+    send("next")
+    [(worker_id, lease_end_ms)] = redis.client.zrange(KEYS.workers, 0, -1, withscores=True)
+    wait_until(
+        lambda: redis.client.zscore(KEYS.workers, worker_id) > lease_end_ms + 6000,
+        "the job has outlasted two leases",
+    )
+    (tmp_path / "release").touch()
+    wait_until(lambda: not redis.client.exists(KEYS.records), "the job is acknowledged")
+    assert worker.end() == 0
+    assert log.read() == ["held", "released"]
+    assert redis.client.llen("jobs") == 1
+
+
+@pytest.fixture
+def next_release(tmp_path):
+    """The environment of a process whose copy of the package has the next layout."""
+    package = shutil.copytree(ROOT / "celery_strategies", tmp_path / "next/celery_strategies")
+    with (package / "broker/constants.py").open("a") as constants:
+        constants.write("LAYOUT_VERSION += 1\n")
+    return {"PYTHONPATH": os.pathsep.join([str(package.parent), PYTHONPATH])}
+
+
+def test_after_going_back_an_older_worker_runs_all_jobs(
+    app, redis, start_worker, send, log, next_release, tmp_path
+):
+    app.conf.strategies_fair_share = True
+    with Client(app) as client:
+        client.pause(tenant="acme")
+    send("a1 a2 a3", tenant="acme")
+    send("scheduled", tenant="bolt", countdown=3600, task_id="scheduled")
+    send("first", tenant="bolt")
+    newer = start_worker(env=next_release)
+    assert log.wait(1) == ["first"]
+    assert newer.end() == 0
+    assert int(redis.client.get(KEYS.layout)) == LAYOUT_VERSION + 1
+    assert not redis.client.exists("jobs")
+
+    program = [sys.executable, "-m", "celery", "-A", "tests.support.project", "strategies"]
+    environment = project_environment(redis.url, app.conf.changes) | next_release
+    for arguments in (["rollback"], ["remove-data", "--force"]):
+        subprocess.run([*program, *arguments], env=environment, cwd=tmp_path, check=True)
+
+    older = start_worker()
+    assert log.wait(4) == ["first", "a1", "a2", "a3"]
+    with Client(app) as client:
+        client.run_now("scheduled")
+        log.wait(5)
+        assert older.end() == 0
+        assert client.get_backlog("jobs").total == 0
+    assert log.read() == ["first", "a1", "a2", "a3", "scheduled"]
+
+
+def read_values(redis):
+    """Return the values of the keys that are not about to expire."""
+    return {key: stored["value"] for key, stored in read_keys(redis.url).items()}
+
+
+CHANGES = {
+    "cancel": lambda client: client.cancel("waiting"),
+    "delete": lambda client: client.delete("waiting"),
+    "move": lambda client: client.move("waiting", "other", create=True),
+    "pause": lambda client: client.pause(queue="jobs"),
+    "remove_data": lambda client: client.remove_data(),
+    "repair": lambda client: client.repair(),
+    "resume": lambda client: client.resume(queue="jobs"),
+    "retry": lambda client: client.retry("failed"),
+    "rollback": lambda client: client.rollback(),
+    "run_now": lambda client: client.run_now("waiting"),
+    "set_limit": lambda client: client.set_limit(queue="jobs", to=1),
+    "set_retention": lambda client: client.set_retention(max_jobs=0),
+    "set_weight": lambda client: client.set_weight(2, queue="jobs", tenant="acme"),
+}
+
+
+@pytest.mark.parametrize("method", CHANGES)
+def test_a_client_that_is_already_connected_changes_nothing_in_a_newer_layout(
+    app, redis, make_worker, send, method
+):
+    worker = make_worker(strategies_fair_share=True)
+    send("failed", "jobs", "fail", tenant="acme", task_id="failed")
+    worker.drain()
+    worker.stop()
+    send("waiting", tenant="acme", task_id="waiting", countdown=600)
+    with Client(app) as client:
+        client.get_backlog("jobs")
+        redis.client.incr(KEYS.layout)
+        before = read_values(redis)
+        with pytest.raises(ImproperlyConfigured, match=REFUSAL):
+            CHANGES[method](client)
+        assert client.get_backlog("jobs").total == 1
+    assert read_values(redis) == before
