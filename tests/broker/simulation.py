@@ -109,6 +109,9 @@ def _get_subqueue(job: Job) -> tuple[object, ...]:
 class Simulation:
     """Workers that consume all queues in *options*, on an empty Redis. Some replies are lost at random."""
 
+    #: Whether the workers have met a newer layout. Nothing is deduplicated then, so no job with a claim is published.
+    is_draining = False
+
     def __init__(
         self,
         store: SimulatedStore,
@@ -251,6 +254,10 @@ class Simulation:
 
         self.read_head_starts(job)
         self.plans.read()
+        if self.is_draining:
+            assert not job, f"{job} was fetched under a newer layout"
+            worker.last_fetch_at = model.now
+            return None
         self._excuse_passed_jobs(worker, job, plans)
         queues = model.order_queues(
             worker.strategy,
@@ -487,7 +494,7 @@ class Simulation:
         if not job.claim or job.claim.mode == "end":
             return True
         is_debounced = job.claim.mode == "debounce" and job in model.get_holders().values()
-        if is_debounced and self.random.random() < 0.2:
+        if is_debounced and not self.is_draining and self.random.random() < 0.2:
             self.publish(replace(job, name=f"j{next(self.numbers)}", id=""))
         is_early = is_debounced and job.debounced_until > model.now
         is_outdated = is_debounced and message["headers"]["call"] != job.last_call

@@ -21,7 +21,7 @@ from typing import TypeVar
 import pytest
 
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
-from celery_strategies.broker.constants import CRASHES_PROPERTY
+from celery_strategies.broker.constants import CRASHES_PROPERTY, LAYOUT_VERSION
 from celery_strategies.broker.functions import Functions
 from celery_strategies.broker.models import (
     CancelEffect,
@@ -199,6 +199,7 @@ class RandomRun(LongJobSimulation):
             self.sort_for_command: 3,
             self.leave_record_cap: 2,
             self.remove_waiting: 1,
+            self.meet_newer_layout: 1,
         }
         weights = {action: weight for action, weight in optional.items() if self.chance(0.6)}
         return weights | {
@@ -274,7 +275,7 @@ class RandomRun(LongJobSimulation):
             self.start(worker, slot)
         elif delivery.job.limits and self.chance(0.2):
             self.back_off(worker, slot, choice(DELAYS_MS))
-        elif self.chance(0.4):
+        elif self.chance(0.4) and not (self.is_draining and delivery.job.claim):
             self.retry(worker, slot, choice([0, *DELAYS_MS]))
         elif self.chance(0.6):
             reasons = [RequeueReason.CRASHED, RequeueReason.REJECTED, RequeueReason.INTERRUPTED]
@@ -347,6 +348,25 @@ class RandomRun(LongJobSimulation):
         worker, crashed = self.random.choice(self.workers), self.chance(0.8)
         self.stop(worker, crashed=crashed, lease_expires=crashed and self.chance(0.4))
         self.wait(1)
+
+    def meet_newer_layout(self) -> None:
+        """Let the workers go on under a newer layout, where they end their jobs and get no others. Then restore it."""
+        execute = self.store.connection.execute
+        self.log("meet a newer layout")
+        execute("SET", self.store.keys.layout, LAYOUT_VERSION + 1)
+        for worker in self.workers:
+            with pytest.raises(ResponseError, match="LAYOUT"):
+                self.store.heartbeat(
+                    worker.id, self.describe(worker), options=self.model.options.values()
+                )
+        self.is_draining = True
+        for _ in range(2 * SLOTS):
+            self.step_slot()
+            self.check()
+        self.is_draining = False
+        self.log("restore the layout")
+        execute("SET", self.store.keys.layout, LAYOUT_VERSION)
+        self.send_heartbeats()
 
     def resize_pool(self) -> None:
         worker = self.random.choice(self.workers)

@@ -283,7 +283,7 @@ class WorkerSpec(NamedTuple):
     pool: str = "prefork"
     lease: float = 3
     standby: bool = False
-    #: ``old`` has no queue options. ``new`` has changed settings and another task.
+    #: ``old`` has no queue options, and in odd seeds no lock bootstep. ``new`` has changed settings and another task.
     release: Literal["old", "current", "new", "stock"] = "current"
 
     @property

@@ -35,6 +35,7 @@ from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.resumable import job as resumable_job
 from celery_strategies.resumable.models import Checkpoint
 from celery_strategies.resumable.store import save_checkpoint
+from celery_strategies.worker.locks import RedisLockStep
 from tests.checker.configuration import (
     BACKOFF_DELAY,
     JOBS,
@@ -67,6 +68,8 @@ background_tasks: set[asyncio.Task[None]] = set()
 register_serializers()
 app = Celery("checker")
 app.conf.update(options["settings"])
+if spec.release == "old" and config.seed % 2:
+    RedisLockStep.enabled = False
 
 
 class PlannedError(Exception):
