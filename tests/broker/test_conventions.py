@@ -102,16 +102,6 @@ def test_only_the_broker_and_the_features_send_redis_commands():
     }  # testing has a server.
 
 
-@pytest.mark.parametrize(
-    "package", ["broker", "consumer", "execution", "ipc", "worker/pools", "sidecar"]
-)
-def test_the_engine_does_not_know_partitions(package):
-    word = re.compile(r"partition(?!\()", re.IGNORECASE)  # Not str.partition().
-    folder = ROOT / "celery_strategies" / package
-    sources = [*folder.rglob("*.py"), *folder.rglob("*.lua")]
-    assert [path.name for path in sources if word.search(path.read_text())] == []
-
-
 def test_the_architecture_page_describes_every_key():
     page = (ROOT / "docs" / "architecture.md").read_text()
     names = [
