@@ -10,11 +10,9 @@ from collections.abc import Collection, Sequence
 from celery import Celery
 from kombu import Connection
 
-from celery_strategies.broker.connect import REPLY_TIMEOUT, get_cluster_transport, validate_layout
-from celery_strategies.broker.connection import Argument, Reply
+from celery_strategies.broker.connect import REPLY_TIMEOUT, get_cluster_transport
 from celery_strategies.broker.models import LimitId, QueueSpec, is_broadcast_queue
 from celery_strategies.broker.operations.store import OperatorStore, open_store
-from celery_strategies.broker.scripts import READING_SCRIPTS
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import invalid_setting
 from celery_strategies.settings import LimitRule
@@ -30,11 +28,9 @@ class PartitionStore(OperatorStore):
         self.partition = partition
         self.partitions = partitions
 
-    def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
-        """For a client, check the layout before each change. A newer release may have raised it at any time."""
-        if self.partitions.checks_layout and name not in (*READING_SCRIPTS, "count_backlog"):
-            validate_layout(self)
-        return super().run_script(name, *arguments, keys=keys)
+    @property
+    def checks_layout(self) -> bool:
+        return self.partitions.checks_layout
 
     def is_mapped(self, queue: str) -> bool:
         """Return whether a queue's new jobs arrive in this partition. Always true on a single server."""

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
 from kombu import Connection
 
-from celery_strategies.broker.connect import REPLY_TIMEOUT, Broker, get_address, split_failover_list
+from celery_strategies.broker.connect import (
+    REPLY_TIMEOUT,
+    Broker,
+    get_address,
+    split_failover_list,
+    validate_layout,
+)
+from celery_strategies.broker.connection import Argument, Reply
 from celery_strategies.broker.constants import PURGE_BATCH_SIZE
 from celery_strategies.broker.functions import delete_libraries
 from celery_strategies.broker.models import (
@@ -18,6 +25,7 @@ from celery_strategies.broker.models import (
     Retention,
     SubqueueId,
 )
+from celery_strategies.broker.scripts import READING_SCRIPTS
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.store.base import PAGE_SIZE
 from celery_strategies.utils import batched
@@ -28,6 +36,17 @@ MAX_PURGE_PASSES = 3
 
 class OperatorStore(Store):
     """A store that can also configure, pause, purge, roll back and repair queues."""
+
+    @property
+    def checks_layout(self) -> bool:
+        """Whether changes to a newer layout are refused."""
+        return False
+
+    def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
+        """For a client, check the layout before each change. A newer release may have raised it at any time."""
+        if self.checks_layout and name not in (*READING_SCRIPTS, "count_backlog"):
+            validate_layout(self)
+        return super().run_script(name, *arguments, keys=keys)
 
     def set_queue_options(self, queue: str, options: QueueOptions) -> None:
         """Replace the configured options of a queue, until the next heartbeat of one of its workers.
