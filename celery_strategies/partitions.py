@@ -28,6 +28,10 @@ class PartitionStore(OperatorStore):
         self.partition = partition
         self.partitions = partitions
 
+    @property
+    def checks_layout(self) -> bool:
+        return self.partitions.checks_layout
+
     def is_mapped(self, queue: str) -> bool:
         """Return whether a queue's new jobs arrive in this partition. Always true on a single server."""
         return self in self.partitions.get_mapped(queue) or is_broadcast_queue(queue)
@@ -38,6 +42,8 @@ class Partitions:
 
     #: The queues that the transport option ``partitions`` names.
     mapped_queues: Collection[str] = ()
+    #: Whether changes to a newer layout are refused. Not for a worker, whose running jobs can still be revoked.
+    checks_layout = False
 
     def __init__(self, store: Store, partition: str | None = None) -> None:
         self.own = PartitionStore(store, partition, self)
