@@ -66,7 +66,7 @@ def push_messages(channel: Any, batch: Batch) -> Replies:
     for (queue, name), messages in batch.items():
         for message in messages:
             key = None if isinstance(message, str) else message.key
-            prefix = choose_prefix(channel, queue, key)
+            prefix = choose_partition_prefix(channel, queue, key)
             number = counts[prefix] // TRANSACTION_SIZE if is_cluster else 0
             parts[prefix, number][queue, name].append(message)
             counts[prefix] += 1
@@ -120,7 +120,7 @@ def get_plain_client(channel: Any, prefix: str | None = None) -> Any:
     return client
 
 
-def choose_prefix(channel: Any, queue: str, key: str | None) -> str:
+def choose_partition_prefix(channel: Any, queue: str, key: str | None) -> str:
     """Return the key prefix for a new job. Jobs with the same *key* get the same one."""
     if hasattr(channel, "choose_key_prefix"):
         return channel.choose_key_prefix(queue, key)

@@ -25,7 +25,7 @@ from celery_strategies.broker.constants import (
     UNIQUE_FIELD,
     UNRESOLVED_HEADER,
 )
-from celery_strategies.broker.publish import choose_prefix, run_script
+from celery_strategies.broker.publish import choose_partition_prefix, run_script
 from celery_strategies.deduplication.declarations import UNIQUE_ATTRIBUTE, UniqueDeclaration
 from celery_strategies.deduplication.models import AWAITED_HEADER, UniqueClaim, UniqueMode
 from celery_strategies.errors import UniqueKeyError, truncate_line
@@ -77,7 +77,7 @@ class UniqueCall(NamedTuple):
 
     def push(self, channel: Any) -> list[bytes]:
         """Run the script in one round trip, and return its reply."""
-        prefix = choose_prefix(channel, self.queue, self.key)
+        prefix = choose_partition_prefix(channel, self.queue, self.key)
         return run_script(channel, prefix, self.script, *self.get_arguments())
 
     def resolve_job_id(self, channel: Any, reply: list[bytes]) -> str:

@@ -218,12 +218,12 @@ class JobCheckpointer(Checkpointer, RunHooks):
         number = next(self._numbers)
         latest = (self._state, self.progress)
         properties = None if latest == self._saved else self._build_properties()
-        has_state = bool(self._state.data) if self._state else self._has_initial_state
+        has_checkpoint = bool(self._state.data) if self._state else self._has_initial_state
         # A run from the start proves nothing: the job may crash after its loop each time.
         has_advanced = self._loaded_state is not None and self.has_progressed()
         tag = self._delivery.reservation.tag
         reply = save_checkpoint(
-            store, tag, number, self._task_id, properties, competition, has_state, has_advanced
+            store, tag, number, self._task_id, properties, competition, has_checkpoint, has_advanced
         )
         self._saved = latest
         return reply

@@ -18,7 +18,7 @@ def save_checkpoint(
     task_id: str,
     properties: str | None = None,
     competition: Competition | None = None,
-    has_state: bool = True,
+    has_checkpoint: bool = True,
     has_advanced: bool = False,
 ) -> tuple[Verdict, str | None]:
     """Save a running job's checkpoint, and ask whether the job may go on.
@@ -30,14 +30,14 @@ def save_checkpoint(
         task_id: The id under which the job would be revoked.
         properties: For the job's record, if they have changed. From ``encode_properties``.
         competition: Given if the job is ready to yield.
-        has_state: Whether the job could resume from its checkpoint.
+        has_checkpoint: Whether the job could resume from its checkpoint.
         has_advanced: Whether it has resumed, and got further. Earlier crashes then no longer count.
 
     Returns:
         The verdict, and for ``YIELD`` the queue of the job that waits.
     """
     arguments: list[Any] = [tag.encode(), number, task_id.encode(errors="replace"), properties]
-    arguments += (int(has_state), int(has_advanced))
+    arguments += (int(has_checkpoint), int(has_advanced))
     if competition:
         time_slice, queues, strategy, across_queues = competition
         arguments += (time_slice * 1000, get_deciding_fact(strategy), int(across_queues))

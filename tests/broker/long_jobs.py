@@ -126,7 +126,7 @@ class LongJobSimulation(Simulation):
                 reservation._replace(message=message),
             )
             job.saved_state, job.has_yielded = str(number), False
-            job.has_state, job.crashes = not self._detached, 0 if has_advanced else job.crashes
+            job.has_checkpoint, job.crashes = not self._detached, 0 if has_advanced else job.crashes
         stored, _ = self.store.get_reserved_message(reservation.tag)
         assert bool(stored) == is_held, f"a late checkpoint has brought back {job}"
         if stored:
@@ -137,7 +137,7 @@ class LongJobSimulation(Simulation):
             assert verdict is Verdict.REQUEUED, f"{job} was requeued, but got {verdict}"
         elif job.is_cancelled if is_held else is_revoked_since_fetch:
             assert verdict is Verdict.CANCEL, f"{job} is revoked, but got {verdict}"
-        elif is_held and job.has_state and is_restricted:
+        elif is_held and job.has_checkpoint and is_restricted:
             assert (verdict, queue) == (Verdict.YIELD, None), f"{job} keeps its slot"
         elif not (is_held and competition):
             assert verdict is (Verdict.CONTINUE if is_held else Verdict.LOST), f"{job}: {verdict}"
@@ -183,7 +183,7 @@ class LongJobSimulation(Simulation):
         job, number = delivery.job, next(self.numbers)
         # A job that yields has made progress, so earlier crashes no longer count against it.
         job.saved_state, job.has_yielded, job.crashes = str(number), True, 0
-        job.has_state = True
+        job.has_checkpoint = True
         latest = Checkpoint(job.saved_state, run_time=1)
         due_at = {DUE_AT_PROPERTY: number}
         envelope = json.loads(delivery.reservation.message or b"")
@@ -226,7 +226,7 @@ class LongJobSimulation(Simulation):
         """Check that a job which resumes needs room in each concurrency, and is charged to no rate."""
         model, delivery = self.model, worker.deliveries[slot]
         job = delivery.job
-        if not (job.has_yielded or job.has_state):
+        if not (job.has_yielded or job.has_checkpoint):
             return super()._acquire_limits(worker, slot)
         rules = {
             LimitId.for_task(each.name): scale_rule(each, len(self.workers)) for each in job.limits

@@ -113,7 +113,7 @@ class Job:
     saved_state: str = ""
     has_yielded: bool = False
     #: Whether its reservation says that it would resume, and the task limits that it keeps if it is requeued now.
-    has_state: bool = False
+    has_checkpoint: bool = False
     permits: set[LimitId] = field(default_factory=set)
 
     def __post_init__(self) -> None:
@@ -245,7 +245,7 @@ class Model:
         """Add a job to the back of its queue."""
         self.jobs[job.name] = job
         job.state, job.tenant, job.throttled_by = State.QUEUED, self.get_tenant(job), None
-        job.acquired, job.permits, job.has_state = set(), set(), False
+        job.acquired, job.permits, job.has_checkpoint = set(), set(), False
         self.move(job, "backlog")
 
     def reject(self, job: Job, listed: set[str]) -> None:
@@ -444,8 +444,10 @@ class Model:
 
     def release(self, job: Job, *, started: bool) -> None:
         """Release a job's limits and lock. A job that has not started uses up no rate."""
-        job.permits = {each for each in job.acquired if job.has_state and self._is_permit(each)}
-        job.has_state = False
+        job.permits = {
+            each for each in job.acquired if job.has_checkpoint and self._is_permit(each)
+        }
+        job.has_checkpoint = False
         for limit in () if started else list(job.acquired):
             self.refund(job, limit)
         job.acquired, job.charged = set(), {}
@@ -547,7 +549,7 @@ class Model:
     def reserve(self, job: Job, worker_id: str, fencing_token: int | None) -> None:
         """Record a fetch, and check its fencing token."""
         job.state, job.is_new, job.was_ordered = State.RESERVED, False, self.is_ordered(job)
-        job.has_state = bool(job.throttled_by and job.throttled_by.scope == "resume")
+        job.has_checkpoint = bool(job.throttled_by and job.throttled_by.scope == "resume")
         job.charged = dict.fromkeys(job.acquired, 0)
         for limit in self.get_fetch_limits(job):
             if limit.scope != "task" or (self.limits[limit].default and self.get_rule(limit)):

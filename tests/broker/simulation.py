@@ -554,14 +554,14 @@ class Simulation:
         """Call the script, and check what it says about the job's locks."""
         job, tag, starters = delivery.job, delivery.reservation.tag, self.model.last_starters
         locks = {LimitId.for_task(each.name) for each in job.limits if each.is_lock}
-        kept = locks & job.acquired if job.has_state else set()
+        kept = locks & job.acquired if job.has_checkpoint else set()
         admission = self.send(partial(self.store.acquire_limits, tag, job.limits, resumes=resumes))
         if admission == Admission.ADMITTED:
             lost = [each for each in locks - kept if starters.get(each) != job.id]
             assert not lost, f"{job} would resume, although another job has had {lost}"
         elif admission:
             assert locks - kept, f"{job} would start over, although it has kept its locks"
-            job.has_state = False
+            job.has_checkpoint = False
         if admission:
             starters.update(dict.fromkeys(locks, job.id))
         return bool(admission)

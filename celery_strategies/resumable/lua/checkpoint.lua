@@ -44,7 +44,7 @@ if job and properties ~= '' and number > (reservation.checkpoint or 0) then
   job.crashes = ARGV[7] == '0' and job.crashes or nil
   jobs.save(job)
   reservation.checkpoint = number
-  reservation.has_state = ARGV[6] == '1' or nil
+  reservation.has_checkpoint = ARGV[6] == '1' or nil
   reservations.save(reservation)
 end
 -- A missing reservation alone proves nothing: if Redis has lost data, the running copy may be the only one.
@@ -54,7 +54,7 @@ elseif job and job.cancelled or not job and is_revoked_since_fetch() then
   return { models.Verdict.CANCEL }
 elseif not job then
   return { models.Verdict.LOST }
-elseif reservation.has_state and not reservation.detached and is_tenant_restricted(reservation) then
+elseif reservation.has_checkpoint and not reservation.detached and is_tenant_restricted(reservation) then
   return { models.Verdict.YIELD }
 elseif not time_slice_ms or reservation.detached then
   return { models.Verdict.CONTINUE }

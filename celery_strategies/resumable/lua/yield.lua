@@ -13,7 +13,7 @@ local reservation = reservations.find(ARGV[2])
 if not reservation then
   return 0
 end
-reservation.has_state = true
+reservation.has_checkpoint = true
 local job = reservations.get_job(reservation)
 if job then
   job.properties = ARGV[3]

@@ -117,7 +117,7 @@ end
 -- If a reserved job has stopped halfway and has permits, let it wait with them before its tenant's backlog, at least
 -- until `until_ms` if that is given. Returns whether it has. The caller must still release the reservation.
 function settlement.suspend(reservation, job, until_ms)
-  local subqueue = reservation.has_state and require('permits').keep(reservation, until_ms and true)
+  local subqueue = reservation.has_checkpoint and require('permits').keep(reservation, until_ms and true)
   if subqueue then
     if until_ms then
       require('limit_rules').pause(select(2, ids.parse_subqueue(subqueue)), until_ms)

@@ -29,7 +29,7 @@ if not reservation then
 elseif reservation.admitted then
   return reservation.admitted -- A repeated call. The job may be running, and its limits may have closed since.
 end
-local resumes = ARGV[4] == '1' or reservation.has_state
+local resumes = ARGV[4] == '1' or reservation.has_checkpoint
 local queue = reservation.queue
 local priority = reservation.priority
 local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
@@ -130,7 +130,7 @@ local function give_up(request)
   return 0
 end
 
-for _, request in ipairs(reservation.has_state and requests or {}) do
+for _, request in ipairs(reservation.has_checkpoint and requests or {}) do
   request.state = limits.get_state(request.id)
   if request.state.is_halted then
     return give_up(request)
@@ -197,7 +197,7 @@ for _, request in ipairs(requests) do
   local holder = (is_lock or resumes) and call('GETDEL', keys.last_holder(request.id))
   if is_lock and holder ~= reservation.job then
     admission = models.Admission.WITH_NEW_LOCK
-    reservation.has_state = nil
+    reservation.has_checkpoint = nil
   end
 end
 reservation.admitted = admission

@@ -7,7 +7,7 @@
 --   admitted       the reply of acquire_limits.lua, once the job has acquired its task limits
 --   limit_expiry   for limits with a duration: the time (ms) at which the job stops counting
 --   costs          for limits with a cost: the units that the start has used up
---   unique         a feature's claim on the job; see _hooks.lua
+--   unique         the job's claim to a unique key; see _unique.lua
 --   share_by_time  true if the tenant is charged for the job's run time
 --   share_by_jobs  true if the queue has tenants, and charges the same for every job
 --   is_timed, is_borrowed   see _least_busy.lua
@@ -19,7 +19,7 @@
 --   ordered        true if the job is the first of an ordered sequence
 --   detached       true if the job had started when its worker lost the lease; see unregister.lua
 --   checkpoint     the number of the last call that has saved a checkpoint
---   has_state      true if the job would resume, and not start over; see _permits.lua
+--   has_checkpoint true if the job would resume, and not start over; see _permits.lua
 --   waits          see _permits.lua
 --   charged_at     when the job has last used a turn to keep its slot (ms); see _preemption.lua
 --   suspect, isolated   see admit_suspect.lua

@@ -28,7 +28,7 @@ function permits.keep(reservation, is_delayed)
   local owner = ids.resume_limit(reservation.queue, reservation.tag)
   local kept = {}
   local others = {}
-  for _, limit_id in ipairs(reservation.has_state and reservation.limits or {}) do
+  for _, limit_id in ipairs(reservation.has_checkpoint and reservation.limits or {}) do
     local state = ids.parse_limit(limit_id) == 'task' and limits.get_state(limit_id)
     -- In a deploy, a limit may have no rule for a while: see limit_rules.drop_if_orphaned().
     local is_permit = state and (state.saturated ~= nil or state.is_undeclared)
@@ -87,7 +87,7 @@ end
 function permits.restore(reservation, tag, entry)
   reservation.limits = reservation.limits or {}
   reservation.costs = {}
-  reservation.has_state = true
+  reservation.has_checkpoint = true
   reservation.waits = entry.waits
   for _, limit_id in ipairs(entry.limits) do
     running.add(limit_id, ids.parse_subqueue(reservation.subqueue), tag)
