@@ -121,7 +121,7 @@ def get_plain_client(channel: Any, prefix: str | None = None) -> Any:
 
 
 def choose_partition_prefix(channel: Any, queue: str, key: str | None) -> str:
-    """Return the key prefix for a new job. Jobs with the same *key* get the same one."""
+    """Return the key prefix of a new job's partition. Jobs with the same *key* get the same one."""
     if hasattr(channel, "choose_key_prefix"):
         return channel.choose_key_prefix(queue, key)
     return channel.global_keyprefix or ""

@@ -291,15 +291,15 @@ def test_remote_control_is_audited_once_for_all_workers(jobs, make_worker):
     workers = [make_worker(), make_worker()]
     for command, arguments in (
         ("enable_events", {}),
-        ("limit", {"to": 0}),
-        ("limit", {"queue": "jobs", "to": 2}),
+        ("set_limit", {"to": 0}),
+        ("set_limit", {"queue": "jobs", "to": 2}),
         *[("revoke", {"task_id": "a"})] * 2,
     ):
         for worker in workers:
             assert worker.control(command, **arguments)
     entries = [(each.interface, each.action, each.details) for each in iter_audit_log(jobs.store)]
     assert sorted(entries) == [
-        ("remote control", "limit", {"queue": "jobs", "to": 2}),
+        ("remote control", "set_limit", {"queue": "jobs", "to": 2}),
         *[("remote control", "revoke", {"task_id": "a"})] * 2,
     ]
 

@@ -70,7 +70,7 @@ def test_a_client_reads_a_sample(client):
     bolt = snapshot.queues["jobs"].tenants["bolt"]
     assert (bolt.weight, bolt.limit.concurrency) == (3, 1)
     for job in client.list_jobs().jobs:
-        assert client.explain(job.id, snapshot=snapshot).job.id == job.id
+        assert client.explain(job.id).job.id == job.id
     history = client.get_usage_history("jobs", 3600)
     assert sum(stats.failed for usage in history for stats in usage.tasks.values()) == 1
     actions = {entry.action for entry in client.iter_audit_log() if entry.user == "alice"}
