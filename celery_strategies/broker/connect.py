@@ -13,7 +13,7 @@ from kombu.transport.redis import Channel, SentinelTransport
 from redis.connection import AbstractConnection
 from redis.exceptions import ClusterCrossSlotError, ClusterDownError, MovedError, RedisError
 
-from celery_strategies.broker.connection import ConnectFailed, RedisConnection
+from celery_strategies.broker.connection import ConnectFailed, RedisConnection, ResponseError
 from celery_strategies.broker.constants import LAYOUT_ERROR, LAYOUT_VERSION
 from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.idle_connections import close_sentinels
@@ -120,9 +120,11 @@ def validate_server(store: Store) -> None:
 
 def validate_layout(store: Store) -> None:
     """Raise ImproperlyConfigured if Redis has a version of the data layout that this release does not know."""
-    [stored] = store.connection.pipeline(("GET", store.keys.layout))
-    # An error, such as a missing permission, also fails later calls, which explain it.
-    if isinstance(stored, bytes) and not (stored.isdigit() and int(stored) <= LAYOUT_VERSION):
+    try:
+        stored = store.connection.execute("GET", store.keys.layout)
+    except ResponseError:
+        return  # An error, such as a missing permission, also fails later calls, which explain it.
+    if stored is not None and not (stored.isdigit() and int(stored) <= LAYOUT_VERSION):
         raise ImproperlyConfigured(LAYOUT_ERROR % (stored.decode(errors="replace"), LAYOUT_VERSION))
 
 

@@ -1,6 +1,6 @@
 """A worker's part in the election of single active consumers. The bootstep and the Kombu mixin both use it.
 
-Only a *candidate* can take the lock of a queue. For any other worker, the consumer priority counts as 0.
+Only a *candidate* can take the lock of a queue. Any other worker has consumer priority 0, and none stands by for it.
 ``fetch.lua`` checks and acquires a lock atomically with the job, and the sidecar's heartbeat renews it.
 """
 

@@ -10,6 +10,7 @@ import math
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime, timezone
 from functools import partial, wraps
 from typing import Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary
@@ -25,7 +26,12 @@ from celery_strategies.broker.constants import (
     UNIQUE_FIELD,
     UNRESOLVED_HEADER,
 )
-from celery_strategies.broker.publish import choose_partition_prefix, run_script
+from celery_strategies.broker.publish import (
+    choose_partition_prefix,
+    get_channel_keys,
+    get_plain_client,
+    run_script,
+)
 from celery_strategies.deduplication.declarations import UNIQUE_ATTRIBUTE, UniqueDeclaration
 from celery_strategies.deduplication.models import AWAITED_HEADER, UniqueClaim, UniqueMode
 from celery_strategies.errors import UniqueKeyError, truncate_line
@@ -85,15 +91,27 @@ class UniqueCall(NamedTuple):
 
         Celery stores a result just before the ack frees the key. A caller who has seen the result expects a new job.
         """
-        job_id, running_token, *warnings = (item.decode() for item in reply)
-        for warning in warnings:
-            logger.warning(
-                "Cannot deduplicate a call of %s. %s", self.task, warning.removeprefix("LAYOUT ")
-            )
+        job_id, running_token, *refusal = (item.decode() for item in reply)
+        if refusal:
+            reason = refusal[0].removeprefix("LAYOUT ")
+            logger.warning("Cannot deduplicate a call of %s. %s", self.task, reason)
+            self._push_ordinary_job(channel)
         task = self.task_type if running_token else None
         if task and has_readable_results(task) and has_result(task, job_id):
-            return self._replace(finished_token=running_token).push(channel)[0].decode()
+            call = self._replace(finished_token=running_token, task_type=None)
+            return call.resolve_job_id(channel, call.push(channel))
         return job_id
+
+    def _push_ordinary_job(self, channel: Any) -> None:
+        """Publish to Kombu's list, which is the same in every layout. A duplicate is better than a call that fails."""
+        envelope = json.loads(self.message)
+        if self.mode == "debounce" and self.kind == "call":
+            # Without its wait, the job would run before that of an earlier call, whose arguments would then win.
+            due_at = (self.now_ms + self.delay_ms) / 1000
+            envelope["headers"]["eta"] = datetime.fromtimestamp(due_at, timezone.utc).isoformat()
+        prefix = choose_partition_prefix(channel, self.queue, self.key)
+        list_name = get_channel_keys(channel, prefix).kombu_list(self.queue, self.priority)
+        get_plain_client(channel, prefix).lpush(list_name, json.dumps(envelope))
 
 
 def wrap_send_task(send_task: Callable[..., object]) -> Callable[..., object]:

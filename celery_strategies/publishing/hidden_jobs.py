@@ -15,12 +15,14 @@ from typing import Any
 from celery import Celery, current_app
 from kombu.exceptions import OperationalError
 
+from celery_strategies.broker.connect import validate_layout
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.queries import count_due, has_own_keys
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.publish import get_channel_keys, get_plain_client
+from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.settings import read_settings
 
@@ -54,6 +56,7 @@ def purge_queue(channel: Any, queue: str) -> int:
     """Delete a queue's waiting jobs, except those that a stock worker would hold, and return their number.
 
     Raises:
+        ImproperlyConfigured: Redis has a newer data layout.
         OperationalError: The connection failed.
     """
     try:
@@ -68,6 +71,7 @@ def delete_queue(channel: Any, queue: str, *, if_empty: bool) -> bool:
     """Do all that the deletion of a queue takes, except to unbind it. Return False if *if_empty* forbids it.
 
     Raises:
+        ImproperlyConfigured: Redis has a newer data layout.
         OperationalError: The connection failed.
     """
     try:
@@ -76,6 +80,7 @@ def delete_queue(channel: Any, queue: str, *, if_empty: bool) -> bool:
         # With if_empty, a job that has arrived since the count must stay.
         deleted = 0 if if_empty else _purge(channel, queue)
         for store in _borrow_stores(channel, queue):
+            validate_layout(store)
             store.delete_queue(queue)
         _audit(channel, "delete queue", queue, deleted)
     except channel.connection_errors as error:
@@ -86,6 +91,8 @@ def delete_queue(channel: Any, queue: str, *, if_empty: bool) -> bool:
 def _purge(channel: Any, queue: str) -> int:
     """Purge all partitions of a queue, and return the number of jobs deleted."""
     stores, priorities = _locate(channel, queue)
+    for store in stores:
+        validate_layout(store)
     if any(store.has_worker(queue) for store in stores):
         return sum(store.purge_backlog(queue, priorities) for store in stores)
     return sum(store.purge(queue, priorities) for store in stores)
@@ -106,8 +113,9 @@ def store_revokes(app: Celery, channel: Any, task_ids: Sequence[str]) -> None:
     """
     try:
         for store in _borrow_stores(channel):
+            validate_layout(store)
             store.revoke(task_ids, get_known_queues(app))
-    except ResponseError as error:
+    except (ResponseError, ImproperlyConfigured) as error:
         logger.warning("Cannot store a revoke: %s. Only running workers know of it", error)
     except channel.connection_errors as error:
         raise OperationalError(str(error)) from error

@@ -114,6 +114,14 @@ def test_a_standby_gives_up_its_lock_and_takes_no_job(fleet: Fleet):
     assert fleet.slot(worker="main").fetch() == "a2"
 
 
+def test_no_worker_stands_by_for_one_that_is_not_a_candidate(fleet: Fleet):
+    fleet.store.set_queue_options("jobs", SINGLE)
+    fleet.publish("a*1")
+    fleet.heartbeat("bystander", queues=["jobs"], is_candidate=False)
+    fleet.heartbeat("worker", queues=["jobs"], consumer_priority=-1)
+    assert fleet.slot().fetch() == "a1"
+
+
 def test_deleting_a_throttled_first_job_wakes_the_workers_for_the_next(fleet: Fleet):
     """Without tenants, the next job is still in Kombu's list, which does not change."""
     fleet.store.set_queue_options("jobs", SINGLE)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
@@ -22,6 +23,8 @@ from celery_strategies import (
     StrategyConsumerMixin,
     checks,
     debounce,
+    publish,
+    setup,
     unique,
 )
 from celery_strategies.broker.connection import ResponseError
@@ -65,6 +68,30 @@ def test_a_worker_that_meets_a_newer_layout_keeps_its_lease_until_its_jobs_have_
     redis.client.set(KEYS.layout, LAYOUT_VERSION)
     fleet.heartbeat("worker")
     assert slot.fetch() == "a2"
+
+
+def test_a_worker_that_was_recovered_meanwhile_can_still_finish_its_job(redis, fleet, clock):
+    fleet.heartbeat("worker", lease=3, lost_job_grace=15)
+    fleet.publish("a*2")
+    slot = fleet.slot()
+    slot.fetch()
+    fleet.store.ack_early(slot.held.tag)
+    clock.advance(5)
+    redis.client.set(KEYS.layout, LAYOUT_VERSION + 1)
+    fleet.store.unregister("worker", only_if_stale=True)
+    for _ in range(2):
+        clock.advance(10)
+        with pytest.raises(ResponseError, match=REFUSAL):
+            fleet.heartbeat("worker")
+        assert fleet.store.unregister("worker", only_if_stale=True) is None
+    assert slot.fetch() is None
+    assert not fleet.store.get_reservations("worker")
+
+
+def test_a_worker_that_has_scaled_to_no_slots_stores_its_layout(redis, fleet):
+    redis.client.delete(KEYS.layout)
+    fleet.heartbeat("idle", queues=["jobs"], slots=0)
+    assert redis.client.get(KEYS.layout) == str(LAYOUT_VERSION)
 
 
 def test_a_newer_worker_changes_nothing_while_an_older_one_has_a_lease(redis, fleet, clock):
@@ -144,6 +171,43 @@ def test_a_producer_still_publishes_to_a_newer_layout(
     redis.client.decr(KEYS.layout)
     make_worker().run_for(clock, 7)
     assert len(runs) == 2
+
+
+def test_a_debounced_call_of_an_older_producer_does_not_overtake_an_earlier_one(
+    app, redis, make_worker, clock
+):
+    saved = []
+
+    @app.task(shared=False)
+    @debounce(5, key=lambda text: "draft")
+    def save(text):
+        saved.append(text)
+
+    worker = make_worker()
+    save.delay("first")
+    clock.advance(1)
+    redis.client.incr(KEYS.layout)
+    save.delay("second")
+    clock.advance(1)
+    asyncio.run(publish(save.s("third")))
+    redis.client.decr(KEYS.layout)
+    worker.run_for(clock, 7)
+    assert saved == ["first", "second", "third"]
+
+
+def test_celerys_own_calls_change_nothing_in_a_newer_layout(app, redis, make_worker, send, caplog):
+    setup(app)
+    send("a", task_id="a", countdown=600)
+    worker = make_worker()
+    worker.drain()
+    worker.stop()
+    redis.client.incr(KEYS.layout)
+    before = read_values(redis)
+    app.control.revoke("a")
+    assert REFUSAL in caplog.text
+    with pytest.raises(ImproperlyConfigured, match=REFUSAL):
+        app.control.purge()
+    assert before.items() <= read_values(redis).items()
 
 
 def test_a_kombu_program_refuses_a_newer_layout(redis, newer_layout):
@@ -228,7 +292,11 @@ def test_after_going_back_an_older_worker_runs_all_jobs(
     for arguments in (["rollback"], ["remove-data", "--force"]):
         subprocess.run([*program, *arguments], env=environment, cwd=tmp_path, check=True)
 
-    older = start_worker()
+    with Client(app) as client:
+        client.pause(queue="jobs")
+        older = start_worker()
+        assert client.get_backlog("jobs").total == 4
+        client.resume(queue="jobs")
     assert log.wait(4) == ["first", "a1", "a2", "a3"]
     with Client(app) as client:
         client.run_now("scheduled")
@@ -276,4 +344,5 @@ def test_a_client_that_is_already_connected_changes_nothing_in_a_newer_layout(
         with pytest.raises(ImproperlyConfigured, match=REFUSAL):
             CHANGES[method](client)
         assert client.get_backlog("jobs").total == 1
+        assert client.get_job("waiting")
     assert read_values(redis) == before

@@ -55,7 +55,8 @@ local queue_names = {}
 for i = 3, #ARGV do
   local job = jobs.get(ARGV[i])
   if job and not is_in_place(job) then
-    lost[#lost + 1], queue_names[#lost + 1] = job, job.queue
+    table.insert(lost, job)
+    table.insert(queue_names, job.queue)
   end
   if job and job.state == models.RecordState.QUEUED and ARGV[2] == '0' then
     queues.enable_subqueues(job.queue) -- No heartbeat restores the lost options of a plain queue.

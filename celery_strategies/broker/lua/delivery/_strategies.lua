@@ -14,7 +14,8 @@ local function sort_by(queues, values, sign)
   local ranks = {}
   for rank, queue in ipairs(queues) do
     if values[queue] then
-      order[#order + 1], ranks[queue] = queue, rank
+      order[#order + 1] = queue
+      ranks[queue] = rank
     end
   end
   table.sort(order, function(a, b)

@@ -14,7 +14,8 @@ function turns.get_order(encoded, count)
   for digits in (encoded or ''):gmatch('%d+') do
     local position = tonumber(digits)
     if position >= 1 and position <= count then
-      order[#order + 1], is_stored[position] = position, true
+      order[#order + 1] = position
+      is_stored[position] = true
     end
   end
   for position = count, 1, -1 do

@@ -330,7 +330,8 @@ local function get_idle_level(queue, priority)
   local fields = {}
   local level = math.huge
   for i, tenant in ipairs(call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'LIMIT', '0', constants.MAX_IDLE_CANDIDATES)) do
-    fields[2 * i - 1], fields[2 * i] = 'weight_override:' .. tenant, weight_field(priority, tenant)
+    fields[2 * i - 1] = 'weight_override:' .. tenant
+    fields[2 * i] = weight_field(priority, tenant)
   end
   local weights = call('HMGET', keys.state(queue), unpack(fields))
   for i = 1, #weights, 2 do

@@ -24,7 +24,9 @@ for i = 4, #ARGV do
   for _, job in ipairs(ARGV[2] == '1' and jobs.find(ARGV[i]) or { jobs.get(ARGV[i]) }) do
     local record = call('HGET', keys.records, job.ref)
     local message = prepare(jobs.get_message(job))
-    reply[#reply + 1], reply[#reply + 2], reply[#reply + 3] = job.ref, record, message
+    table.insert(reply, job.ref)
+    table.insert(reply, record)
+    table.insert(reply, message)
     budget.spend(record)
   end
   reply[1] = i - 3
@@ -34,7 +36,9 @@ for i = 1, #KEYS - 1 do
   for n = 1, math.min(NEWEST, length) do
     if budget.has_remaining() then
       local message = prepare(call('LINDEX', KEYS[i], n - 1))
-      reply[#reply + 1], reply[#reply + 2], reply[#reply + 3] = i - 1, length - n, message
+      table.insert(reply, i - 1)
+      table.insert(reply, length - n)
+      table.insert(reply, message)
     end
   end
 end

@@ -41,7 +41,8 @@ local function refresh_limits(reservation)
   end
   local queue_limit = ids.queue_limit(reservation.queue)
   if not held[queue_limit] and has_queue_rule(reservation) then
-    limit_ids[#limit_ids + 1], is_changed = queue_limit, true
+    limit_ids[#limit_ids + 1] = queue_limit
+    is_changed = true
   end
   if is_changed then
     reservation.limits = #limit_ids > 0 and limit_ids or nil

@@ -42,12 +42,12 @@ function workers.has_recent_heartbeat(worker_id)
   return workers.is_recent(unpack(call('HMGET', keys.worker(worker_id), 'heartbeat_at', 'interval_ms')))
 end
 
--- Return a consumer of a queue that has a priority above the given one and a recent heartbeat, or nil.
+-- Return a candidate of a queue that has a priority above the given one and a recent heartbeat, or nil.
 function workers.find_preferred_consumer(queue, consumer_priority)
   local key = keys.consumers(queue)
   local lowest = '(' .. consumer_priority
   for _, consumer in ipairs(call('ZREVRANGEBYSCORE', key, '+inf', lowest, 'LIMIT', 0, MAX_CANDIDATES)) do
-    if workers.has_recent_heartbeat(consumer) then
+    if workers.has_recent_heartbeat(consumer) and call('HGET', keys.worker(consumer), 'candidate') == '1' then
       return consumer
     end
   end

@@ -89,7 +89,8 @@ local function add(batch, message)
   local list = batch.by_tenant[tenant]
   if not list then
     list = { tenant = tenant }
-    batch.lists[#batch.lists + 1], batch.by_tenant[tenant] = list, list
+    batch.lists[#batch.lists + 1] = list
+    batch.by_tenant[tenant] = list
   end
   list[#list + 1] = job.ref
   local is_old = weight and messages.has_old_headers(envelope)

@@ -170,7 +170,8 @@ function subqueues.insert(queue, priority, subqueue, refs, placement)
     or call('ZREVRANGEBYSCORE', key, max, min, 'WITHSCORES', 'LIMIT', '0', '1')
   local members = {}
   for i, ref in ipairs(refs) do
-    members[2 * i - 1], members[2 * i] = ('%d'):format((neighbour[2] or start) + i * step), ref
+    members[2 * i - 1] = ('%d'):format((neighbour[2] or start) + i * step)
+    members[2 * i] = ref
   end
   call('ZADD', key, unpack(members))
   return not neighbour[1]

@@ -12,7 +12,8 @@ for first = 4, #ARGV, GROUP_SIZE do
   local group = { unpack(ARGV, first, math.min(first + GROUP_SIZE - 1, #ARGV)) }
   local group_keys = {}
   for i, queue in ipairs(group) do
-    group_keys[2 * i - 1], group_keys[2 * i] = keys.timers(queue), keys.scheduled(queue)
+    group_keys[2 * i - 1] = keys.timers(queue)
+    group_keys[2 * i] = keys.scheduled(queue)
   end
   if call('EXISTS', unpack(group_keys)) > 0 then
     for _, queue in ipairs(group) do

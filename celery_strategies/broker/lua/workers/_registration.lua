@@ -122,7 +122,8 @@ local function update_standby(worker_id, info, queue_names)
     local other = workers.find_preferred_consumer(queue, info.consumer_priority)
     standby.queues[queue] = other and true
     if other and not is_listed[other] then
-      preferred[#preferred + 1], is_listed[other] = other, true
+      preferred[#preferred + 1] = other
+      is_listed[other] = true
     end
   end
   commands.set_or_delete(keys.worker(worker_id), 'standby', next(standby.queues) and cjson.encode(standby))
@@ -175,7 +176,7 @@ function registration.register(worker_id, request)
   if not info.is_candidate then
     info.consumer_priority = 0
   end
-  if info.slots > 0 then -- The probe of `doctor` has none, and must change nothing.
+  if info.slots > 0 or #info.queues > 0 then -- The probe of `doctor` has neither, and must change nothing.
     call('SET', keys.layout, constants.LAYOUT_VERSION)
     call('SET', keys.epoch, clock.now_us, 'NX')
   end

@@ -37,18 +37,25 @@ local last_time, revision, version, epoch =
   unpack(redis.call('MGET', keys.clock, keys.revision, keys.layout, keys.epoch))
 
 -- Let the worker's slots ack their jobs, but fetch no others. The lease lasts until then, so that no job runs twice.
+-- A newer worker has usually recovered this one already, and has left it the jobs that were acked early.
 local function drain()
-  call('HSET', worker_key, 'registered', 'draining')
-  if #require('reservations').list(worker_id) > 0 then
-    call('ZADD', keys.workers, now + (tonumber(call('HGET', worker_key, 'lease_ms')) or 0), worker_id)
+  local has_jobs = #require('reservations').list(worker_id) > 0
+  if stored.registered then
+    call('HSET', worker_key, 'registered', 'draining')
+  elseif has_jobs then
+    call('HSET', worker_key, 'registered', 'draining', 'lease_id', clock.now_us)
+    call('HDEL', worker_key, 'missing')
+  end
+  if has_jobs then
+    local lease_ms = (commands.decode(stored.registration, worker_key) or {}).lease_ms or 0
+    call('HSET', worker_key, 'lease_ms', lease_ms)
+    call('ZADD', keys.workers, now + lease_ms, worker_id)
   end
 end
 
 local refusal = layout.refuse_unknown(version) or layout.refuse_beside_older_worker(version)
 if refusal then
-  if stored.registered then
-    drain()
-  end
+  drain()
   return refusal
 end
 local registration = stored.registered == '1' and commands.decode(stored.registration, worker_key)

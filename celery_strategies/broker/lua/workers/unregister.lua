@@ -61,7 +61,8 @@ for _, tag in ipairs(given_tags or {}) do
 end
 for _, reservation in ipairs(found) do
   if not (may_return and reservation.detached) then
-    held[#held + 1], fetched_at[reservation] = reservation, select(3, reservations.parse_tag(reservation.tag))
+    held[#held + 1] = reservation
+    fetched_at[reservation] = select(3, reservations.parse_tag(reservation.tag))
   end
   started_count = started_count + (get_stage(reservation) == models.JobStage.STARTED and 1 or 0)
 end
