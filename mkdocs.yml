@@ -37,6 +37,7 @@ plugins:
             show_source: false
             members_order: source
             filters: ["!^_"]
+            docstring_options: {returns_multiple_items: false}
             docstring_section_style: list
             separate_signature: true
             show_signature_annotations: true

@@ -149,7 +149,7 @@ def serve_dashboard(port: int) -> None:
         print(f"Dashboard: http://127.0.0.1:{port}/ (Ctrl-C stops everything)")
         print("Acme, Bolt and Coil flood the workers. Compare their waits with those of the shops.")
         # Without the quiet night, so that a visitor nearly always finds a flood.
-        requests = [each for each in build_day() if each.at < NIGHTLY_AT]
+        requests = [request for request in build_day() if request.at < NIGHTLY_AT]
         for day in itertools.count():
             # So that there are jobs in every state.
             saas.send_email.delay("shop-1", "failed", 0, "ann.example.com")

@@ -38,7 +38,7 @@ def build_import(at: float, kind: Kind, customer: str, parts: int, seconds: floa
     """Return a chord that imports a file in parts, and then sends an email."""
     name = f"import/{at}"
     jobs = {f"{name}/{part}": seconds for part in range(parts)}
-    members = [saas.import_rows.si(customer, each, seconds) for each in jobs]
+    members = [saas.import_rows.si(customer, job_name, seconds) for job_name in jobs]
     canvas = chord(members, saas.send_email.si(customer, name, 0.1))
     return Request(at, kind, canvas, {**jobs, name: seconds + 0.1})
 

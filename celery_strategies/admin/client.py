@@ -17,6 +17,7 @@ from uuid import UUID
 from weakref import WeakSet
 
 from celery import Celery
+from celery.result import AsyncResult
 
 from celery_strategies.admin.collect import (
     collect_snapshot,
@@ -84,8 +85,6 @@ from celery_strategies.worker.limit_overrides import Override
 Method = TypeVar("Method", bound=Callable[..., object])
 
 ALL_JOBS = JobSelector()
-#: The default for the time that a search by id may take, in seconds.
-SEARCH_TIMEOUT = 10
 #: The pytest plugin closes these when it changes an app's broker.
 instances: WeakSet[Client] = WeakSet()
 
@@ -106,13 +105,25 @@ def _get_given(**arguments: object) -> dict[str, Any]:
     return {name: value for name, value in arguments.items() if value is not ...}
 
 
+def _as_id(task_id: object) -> str:
+    """Return an id as text. A job is refused, because its id may also be that of other tenants' jobs."""
+    if isinstance(task_id, Job):
+        raise ValueError("expected a task id, but got a Job: pass job.id")
+    return str(task_id)
+
+
 def _as_selector(selector: JobSelector | str | UUID) -> JobSelector:
     """Return a selector, or the one for a task id."""
     if isinstance(selector, JobSelector):
         return selector
-    if not (selector and isinstance(selector, str | UUID)):
+    if not (selector and isinstance(selector, str | UUID | AsyncResult | Job)):
         raise ValueError(f"selector = {selector!r}: must be a JobSelector or a task id")
-    return JobSelector(ids=[str(selector)])
+    return JobSelector(ids=[_as_id(selector)])
+
+
+def _as_timeout(timeout: float | timedelta | None) -> float:
+    """Return a timeout in seconds. None means that there is no limit."""
+    return math.inf if timeout is None else to_seconds(timeout)
 
 
 class Client:
@@ -121,11 +132,13 @@ class Client:
     Create one next to your app, and share it between threads. It connects on first use, and again after a fork. Its
     methods block, so call them with `asyncio.to_thread` in a coroutine. In a script, use `with Client(app) as client`.
 
-    A duration is a number of seconds, or a `timedelta`. The methods that change jobs take a `JobSelector`, or the id
-    of a job.
+    A duration is a number of seconds, or a `timedelta`. A `timeout` of None means that there is no limit. The methods
+    that change jobs take a `JobSelector`, or the id of a job.
 
     Changes are in the audit log. They are made in small atomic steps, so an interrupted call can be repeated.
-    A pause or a limit has a *target*: `queue=`, `tenant=` for all queues, both of them, or else `task=`.
+
+    A pause or a limit applies to a *target*: a queue, a tenant or a task. For a tenant in only one queue, pass both
+    `queue` and `tenant`.
 
     Args:
         app: The Celery app, whose broker is used.
@@ -251,7 +264,7 @@ class Client:
         *,
         queue: str | EllipsisType = ...,
         tenant: str | int | UUID | EllipsisType = ...,
-        timeout: float | timedelta = SEARCH_TIMEOUT,
+        timeout: float | timedelta | None = 10,
     ) -> dict[str, Job]:
         """Look up several jobs, and return them by id. A job is missing if it has left Redis, or is not published yet.
 
@@ -273,9 +286,9 @@ class Client:
         if isinstance(task_ids, (str, bytes)):
             raise TypeError("task_ids must be a list of ids, and not a single one")
         selector = JobSelector(queue=queue, tenant=tenant)
-        if not (ids := set(map(str, task_ids)) - {""}):
+        if not (ids := set(map(_as_id, task_ids)) - {""}):
             return {}
-        return Lookup(self.app, self.store, selector, to_seconds(timeout)).find(ids)
+        return Lookup(self.app, self.store, selector, _as_timeout(timeout)).find(ids)
 
     def get_job(
         self,
@@ -283,7 +296,7 @@ class Client:
         *,
         queue: str | EllipsisType = ...,
         tenant: str | int | UUID | EllipsisType = ...,
-        timeout: float | timedelta = SEARCH_TIMEOUT,
+        timeout: float | timedelta | None = 10,
     ) -> Job | None:
         """Return a job with its state and its progress, or None if `get_jobs` does not find it.
 
@@ -311,7 +324,7 @@ class Client:
         *,
         queue: str | EllipsisType = ...,
         tenant: str | int | UUID | EllipsisType = ...,
-        timeout: float | timedelta = SEARCH_TIMEOUT,
+        timeout: float | timedelta | None = 10,
     ) -> int | None:
         """Return a job's position among the queued jobs of its own tenant, from 1, or None if it is not queued.
 
@@ -324,7 +337,7 @@ class Client:
             tenant: Find the job only if it belongs to this tenant.
             timeout: Seconds after which to raise TimeoutError.
         """
-        deadline = time.monotonic() + to_seconds(timeout)
+        deadline = time.monotonic() + _as_timeout(timeout)
         job = self.get_job(task_id, queue=queue, tenant=tenant, timeout=timeout)
         if job is None or job.stored.job_list is None:
             return None
@@ -339,9 +352,9 @@ class Client:
         queue: str | EllipsisType = ...,
         tenant: str | int | UUID | EllipsisType = ...,
         fingerprint: str | EllipsisType = ...,
-        timeout: float | timedelta = math.inf,
+        timeout: float | timedelta | None = None,
     ) -> Explanation:
-        """Tell an operator why a job is not running, or from the result backend how it has ended.
+        """Explain why a job is not running, or how it has ended.
 
         Args:
             task_id: The id of the job. Of a UUID that the broker has, the first four or more characters will do.
@@ -360,7 +373,7 @@ class Client:
             ```
         """
         scope = JobSelector(queue=queue, tenant=tenant, fingerprint=fingerprint)
-        return Lookup(self.app, self.store, scope, to_seconds(timeout)).explain(str(task_id))
+        return Lookup(self.app, self.store, scope, _as_timeout(timeout)).explain(_as_id(task_id))
 
     @_connected
     def get_return_value(self, job: Job | str | UUID) -> str:
@@ -388,12 +401,12 @@ class Client:
     @_connected
     def list_jobs(
         self,
-        selector: JobSelector = ALL_JOBS,
+        selector: JobSelector | str | UUID = ALL_JOBS,
         *,
         offset: int = 0,
         limit: int | None = 50,
         slowest: bool = False,
-        timeout: float | timedelta = math.inf,
+        timeout: float | timedelta | None = None,
     ) -> JobPage:
         """Return a page of jobs. The search ends as soon as the page is full.
 
@@ -408,16 +421,16 @@ class Client:
             ```python
             page = client.list_jobs(JobSelector(tenant="acme", states=["failed"]))
             for job in page.jobs:
-                print(job.id, job.failure.reason)
+                print(job.id, job.task, job.failure)
             ```
         """
+        selector = _as_selector(selector)
+        seconds = _as_timeout(timeout)
         if slowest:
             if not (states := selector.get_states().intersection(FINISHED_STATES)):
                 raise StrategiesError("only finished jobs have a run time")
             selector = selector.replace(states=states)
-        search = Search(
-            self.app, self.store, selector, to_seconds(timeout), thorough=timeout == math.inf
-        )
+        search = Search(self.app, self.store, selector, seconds, thorough=seconds == math.inf)
         jobs = []
         timed_out = False
         was_classifying = search.is_classifying()
@@ -479,7 +492,7 @@ class Client:
         or expired, a worker's copies of broadcast jobs, and jobs that were kept without their arguments. A job that was
         revoked over three hours ago, or that `is_superseded`, is retried only if the selector names its id.
 
-        A chord that still waits for other members then waits for the job too. Otherwise, the result has a warning.
+        If the job's chord is still open, it waits for the retry. If the chord has ended, the result has a warning.
 
         Args:
             selector: The jobs to retry. Only failed jobs are considered.
@@ -637,6 +650,9 @@ class Client:
         Unlike Celery's `revoke`, this needs neither a worker nor remote control, and affects only the selected jobs.
         You can publish another job with the same id at once.
 
+        The result of a chain or a chord has the id of its last step, which selects nothing until that step is
+        published. To cancel a whole workflow, pass `JobSelector(root_id=job.workflow_id)` for any of its jobs.
+
         Args:
             selector: The jobs to cancel. Finished jobs are not considered, and those of task protocol 1 are skipped.
             terminate: Also end running jobs by force, as `revoke(terminate=True)` does, and wait up to five seconds
@@ -760,14 +776,15 @@ class Client:
         queue: str | EllipsisType = ...,
         tenant: str | int | UUID | EllipsisType = ...,
         task: str | EllipsisType = ...,
-        to: int | str | None = None,
-        rate: str | None = None,
-        burst: int | str | None = None,
+        to: int | str | EllipsisType = ...,
+        rate: str | EllipsisType = ...,
+        burst: int | str | EllipsisType = ...,
+        reset: bool = False,
     ) -> Change:
-        """Override the given parts of a target's limit, and keep the others. Without any part, reset the limit.
+        """Override the given parts of a target's limit, and keep the others.
 
-        `"unlimited"` lifts `to` or `rate`. `"default"` returns one part to the code or the settings. A reset returns
-        all parts, and ends a back-off. The result describes the whole rule that is then in force.
+        `"unlimited"` lifts `to` or `rate`. `"default"` returns one part to the code or the settings. The result
+        describes the whole rule that is then in force.
 
         Args:
             queue: Limit this queue, or with `tenant` only that tenant's jobs in it.
@@ -776,6 +793,7 @@ class Client:
             to: The most jobs that run at once, or a share of the slots such as `"75%"`.
             rate: The most starts, such as `"100/m"`.
             burst: How many jobs the rate lets start at once.
+            reset: Instead, return all parts to the code or the settings, and end a back-off.
 
         Raises:
             ImproperlyConfigured: The rule is invalid, or would apply separately in several partitions.
@@ -783,12 +801,13 @@ class Client:
         Example:
             ```python
             client.set_limit(tenant="acme", to=5)
-            client.set_limit(tenant="acme")  # Removes the override.
+            client.set_limit(tenant="acme", reset=True)
             ```
         """
         target = Target.parse(_get_given(queue=queue, tenant=tenant, task=task))
-        parts = {"to": to, "rate": rate, "burst": burst}
-        parts = {part: value for part, value in parts.items() if value is not None}
+        parts = _get_given(to=to, rate=rate, burst=burst)
+        if reset == bool(parts) or None in parts.values():
+            raise ValueError("specify either a value for to, rate or burst, or reset=True")
         override = Override.parse(self.app, target, parts)
         if target.task:
             import_task_names(self.app)  # Their routes and limits decide.
@@ -800,14 +819,25 @@ class Client:
         return Change(override.describe(stores[0]), warning)
 
     @_connected
-    def set_weight(self, weight: float | None, *, queue: str, tenant: str | int | UUID) -> Change:
+    def set_weight(
+        self,
+        to: float | EllipsisType = ...,
+        *,
+        queue: str,
+        tenant: str | int | UUID,
+        reset: bool = False,
+    ) -> Change:
         """Override a tenant's fair-share weight in a queue, also for jobs that are already queued.
 
         Args:
-            weight: The new weight. None restores the weight from the message headers.
+            to: The new weight. 3 is three times the share of 1.
             queue: The queue in which the weight applies.
             tenant: The tenant.
+            reset: Instead, restore the weight from the message headers.
         """
+        weight = None if to is ... else to
+        if reset != (weight is None):
+            raise ValueError("specify either a weight or reset=True")
         queue = parse_name("queue", queue)
         tenant = parse_name("tenant", tenant)
         target = Target(queue, tenant)
@@ -831,20 +861,20 @@ class Client:
         *,
         max_jobs: int | EllipsisType = ...,
         max_bytes: int | EllipsisType | None = ...,
-        max_age: int | timedelta | EllipsisType = ...,
+        max_age: float | timedelta | EllipsisType = ...,
     ) -> None:
         """Change how many failed jobs are kept, and drop the surplus now. The limits that you leave out stay.
 
         Args:
             max_jobs: The number of jobs in each queue. 0 keeps none.
             max_bytes: The memory for the jobs of all queues. None lets it follow `maxmemory`.
-            max_age: Seconds since a job has failed.
+            max_age: Seconds since a job has failed, rounded up to a whole number.
 
         Raises:
             ValueError: A limit is not an integer from 0 to 10**15.
         """
-        if isinstance(max_age, timedelta):
-            max_age = math.ceil(max_age.total_seconds())
+        if isinstance(max_age, float | timedelta) and 0 <= to_seconds(max_age) < math.inf:
+            max_age = math.ceil(to_seconds(max_age))
         changes = _get_given(max_jobs=max_jobs, max_bytes=max_bytes, max_age=max_age)
         if not changes:
             raise ValueError("specify a limit to change: max_jobs, max_bytes or max_age")

@@ -82,9 +82,9 @@ class Job:
         queue: The queue name.
         state: The job's state, as `status` counts it.
         tenant: The tenant or group.
-        priority: Of the list that holds or held the message. 0 is the highest.
+        priority: The priority level at which the job was queued. 0 is the highest.
         arguments: As Celery logs them. A producer can redact them with `argsrepr` and `kwargsrepr`.
-        attempts: How often the job has started, also after retries and crashes. To resume is not to start.
+        attempts: How often the job has started, also after retries and crashes. Resuming after a yield does not count.
         runs: Its latest ten runs, oldest first. A retry by a stock worker loses them.
         first_sent_at: When the job was first published.
         sent_at: When the job, or its latest retry, was published. Only producers that load this package record that.
@@ -157,7 +157,7 @@ class Job:
 
     @property
     def since(self) -> float | None:
-        """When the job's age began: at its end, else its start or its yield, else its publication."""
+        """When the job's age began: at its publication, start, yield or end, whichever came last."""
         return self.finished_at or self.started_at or self.yielded_at or self.sent_at
 
     @property
@@ -182,17 +182,18 @@ class JobSelector:
 
     Args:
         queue: A queue name.
-        states: Any of these states.
+        states: A state, or a list of states.
         task: A task name, in which `*` matches any text.
         tenant: A tenant or group.
-        ids: Any of these ids.
+        ids: An id, or a list of ids.
         id_prefix: The first characters of the id.
         fingerprint: A `Job.fingerprint`. Add it to the id to select one job among several that have it.
         root_id: A job's `workflow_id`, `root_id` or `group_id`. The id of a workflow is that of its first job, or if it
             begins with a group or a chord, that of the `GroupResult`.
         arguments: Words that all occur in the job's arguments as Celery logs them, or in its task's name, in any case.
             `query 548` finds `run_query(548)` and `run(query_id=548)`. Words match whole, so not `run_query(15480)`.
-            Celery shortens long and deeply nested arguments. A result counts the jobs that were left out for that.
+            Celery shortens long and deeply nested arguments. Jobs that may match only in the missing part are counted
+            in the `left_out` or `skipped` of the result.
         error: The name of an exception class, in which `*` matches any text. Only failed jobs have one.
         reason: Text that a failed job's reason contains, ignoring case.
         worker: The name of the worker that runs the job, or on which it has ended.
@@ -337,7 +338,9 @@ def _parse_condition(name: str, value: Any) -> object:
     if name == "tenant" and type(value) is not str:
         return parse_name(name, value)
     if name in ("states", "ids"):
-        if isinstance(value, str) or not isinstance(value, Iterable):
+        if isinstance(value, str):
+            value = [value] if value else []
+        elif not isinstance(value, Iterable):
             raise ValueError(f"{name} = {value!r}: must be a list")
         value = frozenset(map(JobState if name == "states" else str, value))
     elif not isinstance(value, str):
@@ -403,7 +406,7 @@ class JobPage:
             Jobs that are selected by id are in any order.
         has_more: Whether more jobs match.
         timed_out: Whether the search has ended early, so that more jobs may match.
-        may_be_incomplete: Whether a backlog was being classified, so that jobs may be missing from the page.
+        may_be_incomplete: Whether a backlog was being sorted, so that jobs may be missing from the page.
         left_out: The number of jobs that may match but could not be read in full, by the reason, such as
             `arguments cut short` or `age unknown`. It covers the jobs that were read until the page was full.
         now: When the search began, by the Redis clock.

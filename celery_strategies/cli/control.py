@@ -74,13 +74,11 @@ def resume(client: Client, **target: str) -> None:
 @click.option("--to", type=float, metavar="WEIGHT", help="3 is three times the share of 1.")
 @reset_option
 @pass_client
-def set_weight(
-    client: Client, queue: str, tenant: str, reset: bool, to: float | None = None
-) -> None:
+def set_weight(client: Client, reset: bool, **options: Any) -> None:
     """Override the fair-share weight of a tenant in a queue."""
-    if reset != (to is None):
+    if reset == ("to" in options):
         raise click.UsageError("specify either a weight or --reset")
-    _print_change(client.set_weight(to, queue=queue, tenant=tenant))
+    _print_change(client.set_weight(**options, reset=reset))
 
 
 @click.command(epilog=format_example("set-limit --tenant acme --to 5"))
@@ -107,7 +105,7 @@ def set_limit(client: Client, reset: bool, **options: Any) -> None:
     """
     if reset != options.keys().isdisjoint(("to", "rate", "burst")):
         raise click.UsageError("specify either a limit (--to, --rate) or --reset")
-    _print_change(client.set_limit(**options))
+    _print_change(client.set_limit(**options, reset=reset))
 
 
 @click.command(epilog=format_example("rollback --queue reports"))
@@ -233,7 +231,15 @@ def retention(client: Client, auto_size: bool, force: bool, as_json: bool, **val
     queues = snapshot.queues.values()
     dropped = {queue.name: queue.failed_dropped for queue in queues if queue.failed_dropped}
     if as_json:
-        print_json({**limits._asdict(), "budget": budget, "dropped": dropped})
+        print_json(
+            {
+                "max_jobs": limits.max_jobs,
+                "max_bytes": limits.max_bytes,
+                "max_age": limits.max_age,
+                "budget": budget,
+                "dropped": dropped,
+            }
+        )
         return
     print_line(
         f"Each queue keeps up to {format_count(limits.max_jobs, 'failed job')} for "

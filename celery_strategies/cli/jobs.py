@@ -54,9 +54,7 @@ from celery_strategies.cli.output import (
 from celery_strategies.errors import StrategiesError, truncate_line
 from celery_strategies.settings import read_settings
 
-AGE_HELP = (
-    "30s, 10m, 2h, 1d, etc. since the job has ended, else started or yielded, else was published."
-)
+AGE_HELP = "30s, 10m, 2h, 1d, etc. since the job was published, started, yielded or ended, whichever came last."
 selector_options = combine(
     click.argument("ids", metavar="[TASK_ID]...", nargs=-1),
     target_options,
@@ -142,7 +140,7 @@ def list_jobs(
     if page.has_more:
         click.echo("More jobs match: -n 0 prints all.")
     if page.may_be_incomplete:
-        click.echo("Jobs may be missing, because a queue is being classified. Try again shortly.")
+        click.echo("Jobs may be missing, because a queue is being sorted. Try again shortly.")
     _print_left_out(page.left_out)
     if count := page.unknown_custom_states:
         click.echo(

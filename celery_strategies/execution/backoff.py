@@ -32,7 +32,7 @@ Delay: TypeAlias = float | str | timedelta | datetime
 
 
 class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and Reject.
-    """Raise this in a task to suspend the job's limit on all workers, and to run the job again first afterwards.
+    """Raise this in a task to suspend the job's limit on all workers. When the delay ends, this job runs first.
 
     The job spends none of its retries. If it has limits with a `key` or `per_tenant`, those are suspended, for
     its key or tenant only. Otherwise all of its limits are, and without any, the whole task is.

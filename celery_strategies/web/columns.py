@@ -19,7 +19,7 @@ DEFINITIONS = {
     "back-offs": "Attempts that raised Backoff, and were put back.",
     "yields": "How often jobs gave up their slot at a checkpoint, to resume later. A yield ends no attempt.",
     "throttled": "Jobs set aside until a task limit has capacity, or behind such a job in an ordered sequence.",
-    "paused": "Queued jobs whose queue or tenant is paused, and jobs that workers have set aside as their task is.",
+    "paused": "Queued jobs whose queue or tenant is paused, and jobs set aside because their task is paused.",
     "running": "Jobs that a slot has reserved.",
     "failed": "Jobs that are kept after their last attempt has failed, or because no worker could run them.",
     "succeeded": "The newest jobs that have succeeded, as many as strategies_keep_succeeded keeps. Not a total.",
@@ -28,7 +28,7 @@ DEFINITIONS = {
     "backlog": "The waiting, throttled and paused jobs.",
     "wait": "The age of the oldest waiting job, from its publication, ETA or yield. It may wait for a slot or "
     "for a limit. Paused jobs do not count. >= marks a lower bound.",
-    "throughput": "Attempts that have ended: in the range of the chart, or in a table in the last five minutes.",
+    "throughput": "The rate at which attempts end. Charts cover the chosen range, and tables the last five minutes.",
     "failure rate": "Failed jobs as a share of those that succeeded or failed, in the same time.",
     "mean run time": "Of the attempts that have ended in the same time.",
     "p95": "95 % of those attempts ended within this time.",
@@ -48,7 +48,7 @@ DEFINITIONS = {
     "wait p95": "95 % of the attempts in the range started within this time.",
     "concurrency": "The largest number of jobs that may run at once.",
     "rate": "How often a job may start.",
-    "age": "The time since the job has ended, else started or yielded, else was published.",
+    "age": "The time since the job was published, started, yielded or ended, whichever came last.",
 }
 #: The unit of each figure that is a plain number. Durations, rates and percentages are formatted with theirs.
 UNITS = {

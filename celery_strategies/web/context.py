@@ -69,7 +69,7 @@ def get_snapshot() -> Snapshot:
     g.warning = None
     if cache.error or cache.is_stale:
         cause = cache.error or "Reading from Redis is slow."
-        g.warning = f"{cause} The figures are from {format_time(snapshot.now)}."
+        g.warning = f"{cause.rstrip('.')}. The figures are from {format_time(snapshot.now)}."
     elif names := [
         name for name, partition in snapshot.partitions.items() if partition.snapshot is None
     ]:

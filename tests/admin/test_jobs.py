@@ -129,7 +129,7 @@ def test_a_job_must_meet_all_conditions(find, every_state, conditions, expected)
 
 @pytest.mark.parametrize(
     "conditions",
-    [{"task": ""}, {"ids": []}, {"ids": "abc"}, {"states": ["done"]}, {"older_than": -1}],
+    [{"task": ""}, {"ids": []}, {"ids": ""}, {"states": ["done"]}, {"older_than": -1}],
     ids=str,
 )
 def test_an_empty_or_invalid_condition_selects_nothing(conditions):

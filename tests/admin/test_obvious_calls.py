@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import uuid
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
@@ -100,3 +101,34 @@ def test_settings_and_options_take_a_timedelta(app):
 def test_a_key_without_its_keyword_is_not_taken_for_the_task():
     with pytest.raises(ImproperlyConfigured, match="key="):
         unique(lambda account: account)
+
+
+@pytest.mark.parametrize("parts", [{}, {"to": None}, {"to": 2, "reset": True}])
+@pytest.mark.parametrize("method", ["set_limit", "set_weight"])
+def test_an_unset_variable_does_not_remove_an_override(app, make_worker, method, parts):
+    make_worker(strategies_fair_share=True)
+    change = partial(getattr(Client(app), method), queue="jobs", tenant="acme")
+    change(to=3)
+    with pytest.raises(ValueError, match="reset=True"):
+        change(**parts)
+    assert "default" in change(reset=True).description
+
+
+def test_a_result_stands_for_its_id_but_a_job_does_not(app, send):
+    send("a", task_id="a")
+    client = Client(app)
+    [job] = client.list_jobs("a", timeout=None).jobs
+    assert client.get_job(app.AsyncResult("a"), timeout=None) == job
+    for method in (client.get_job, client.get_position, client.explain, client.cancel):
+        with pytest.raises(ValueError, match=r"pass job\.id"):
+            method(job)
+    assert client.cancel(app.AsyncResult("a")).changed == 1
+
+
+def test_one_state_or_id_needs_no_list():
+    assert JobSelector(states="failed", ids="abc") == JobSelector(states=["failed"], ids=["abc"])
+
+
+def test_an_age_can_be_a_float(app):
+    Client(app).set_retention(max_age=MINUTE.total_seconds())
+    assert Client(app).get_snapshot().retention.max_age == 60

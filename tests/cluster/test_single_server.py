@@ -32,7 +32,7 @@ def test_a_worker_on_a_single_server_does_not_import_it(app, start_worker, tmp_p
         return app.control.broadcast(command, arguments, **options)[0][worker.name]
 
     assert "ok" in ask("revoke", task_id="id")
-    assert "ok" in ask("limit", queue="jobs", to=1)
+    assert "ok" in ask("set_limit", queue="jobs", to=1)
     assert "ok" in ask("add_consumer", queue="other")
     app.send_task("look", queue="jobs")
     assert log.wait(1) == ["[]"]

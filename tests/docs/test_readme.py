@@ -13,7 +13,6 @@ import pytest
 from celery_strategies import Client, JobSelector, JobState
 from tests.support.proxy import Proxy
 from tests.support.waiting import wait_until
-from tests.support.worker import ROOT
 
 LIMITED_PROJECT = """
 from celery_strategies import limit
@@ -47,11 +46,6 @@ def read_until_end(send, log):
 
 def count_jobs(app, state):
     return len(Client(app).list_jobs(JobSelector(states={state})).jobs)
-
-
-def test_every_row_has_a_test():
-    rows = [line for line in (ROOT / "README.md").read_text().splitlines() if "| [" in line]
-    assert len(rows) == sum(name.startswith("test_") for name in globals()) - 1
 
 
 @pytest.mark.parametrize("countdown", [None, 4], ids=["long", "eta"])

@@ -299,8 +299,8 @@ def test_remote_control_is_audited_once_for_all_workers(jobs, make_worker):
             assert worker.control(command, **arguments)
     entries = [(each.interface, each.action, each.details) for each in iter_audit_log(jobs.store)]
     assert sorted(entries) == [
-        ("remote control", "set_limit", {"queue": "jobs", "to": 2}),
         *[("remote control", "revoke", {"task_id": "a"})] * 2,
+        ("remote control", "set_limit", {"queue": "jobs", "to": 2}),
     ]
 
 

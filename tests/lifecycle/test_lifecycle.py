@@ -365,7 +365,7 @@ class Lifecycle(RuleBasedStateMachine):
 
     @rule(parts=st.sampled_from(({}, {"to": 2}, {"rate": "1000/s", "burst": 100})))
     def set_limit(self, parts):
-        self.client.set_limit(task="limited", **parts)
+        self.client.set_limit(task="limited", reset=not parts, **parts)
         self.model.concurrency = parts.get("to", self.model.concurrency) if parts else 1
 
     # Celery's and Kombu's calls

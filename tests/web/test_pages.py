@@ -220,7 +220,7 @@ def test_the_overview_shows_what_doctor_finds(app, start_redis, build_client, co
 
 def test_a_list_of_jobs_says_how_many_there_are(client, send):
     send("a " * 60)
-    assert re.search("Waiting 60 .* 1.50 of 60.* Running jobs, then by queue", client.read("jobs"))
+    assert re.search("Waiting 60 .* 1.50 of 60.* Running jobs come first", client.read("jobs"))
     assert re.search("1.50, and more match.* Next", client.read("jobs?task=work"))
     assert re.search("51.60 of 60.* Previous", client.read("jobs?task=work&offset=50"))
 

@@ -94,9 +94,12 @@ def _apply(client: Client, action: str, target: dict[str, Any]) -> Change:
     if action == "weight":
         if target.keys() != {"queue", "tenant"}:
             raise ValueError("only a tenant has a weight: specify the tenant and its queue")
-        return client.set_weight(float(text) if (text := _get_field("weight")) else None, **target)
+        if weight := _get_field("weight"):
+            return client.set_weight(float(weight), **target)
+        return client.set_weight(**target, reset=True)
     if action == "limit":
-        return client.set_limit(**target, **_get_edited_parts())
+        parts = _get_edited_parts()
+        return client.set_limit(**target, **parts, reset=not parts)
     max_jobs = parse_integer("jobs", _get_field("max_jobs"))
     max_bytes = parse_integer("bytes", text) if (text := _get_field("max_bytes")) else None
     max_age = int(parse_duration(_get_field("max_age")))
