@@ -132,3 +132,8 @@ def test_one_state_or_id_needs_no_list():
 def test_an_age_can_be_a_float(app):
     Client(app).set_retention(max_age=MINUTE.total_seconds())
     assert Client(app).get_snapshot().retention.max_age == 60
+
+
+def test_a_url_is_not_taken_for_the_app():
+    with pytest.raises(TypeError, match="must be a Celery app"):
+        Client("redis://localhost")

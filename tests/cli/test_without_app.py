@@ -86,3 +86,22 @@ def test_transport_options_come_from_a_configuration_module(run, app, send, tmp_
     (tmp_path / "broker.py").write_text(f"broker_transport_options = {options}")
     status = json.loads(run("status --json", options="--config broker"))
     assert status["queues"]["jobs"]["waiting"] == 1
+
+
+def test_a_rollback_does_not_write_to_lists_that_no_worker_reads(
+    run, app, send, make_worker, redis, tmp_path
+):
+    app.conf.broker_transport_options = options = {"sep": ":"}
+    send("a", priority=3, countdown=600)
+    worker = make_worker()
+    worker.drain()
+    worker.stop()
+    assert "the workers use ':'" in run("rollback", 1)
+    (tmp_path / "broker.py").write_text(f"broker_transport_options = {options}")
+    run("rollback", options="--config broker")
+    assert redis.client.llen("jobs:3") == 1
+
+
+def test_a_move_is_refused_because_the_priority_steps_are_unknown(run, send):
+    send("a", task_id="waiting")
+    assert "add -A" in run("jobs move waiting --to other --create --force", 1)
