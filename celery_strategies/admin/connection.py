@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, contextmanager
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
-from celery_strategies.broker.connect import validate_broker, validate_separator, validate_server
+from celery_strategies.broker.connect import validate_broker, validate_server
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.operations.diagnostics import describe_foreign_key
 from celery_strategies.errors import StrategiesError, truncate_line
@@ -31,7 +31,6 @@ def open_broker(app: Celery) -> PartitionStore:
     with ExitStack() as cleanup, describe_errors(app, store):
         cleanup.callback(store.close)
         validate_server(store)
-        validate_separator(store)
         cleanup.pop_all()
     return store
 

@@ -19,7 +19,7 @@ from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.idle_connections import close_sentinels
 from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.store import Store
-from celery_strategies.errors import ImproperlyConfigured, invalid_setting, unsupported_broker
+from celery_strategies.errors import ImproperlyConfigured, unsupported_broker
 from celery_strategies.settings import Settings
 from celery_strategies.upstream import broker as upstream
 
@@ -126,20 +126,6 @@ def validate_layout(store: Store) -> None:
         return  # An error, such as a missing permission, also fails later calls, which explain it.
     if stored is not None and not (stored.isdigit() and int(stored) <= LAYOUT_VERSION):
         raise ImproperlyConfigured(LAYOUT_ERROR % (stored.decode(errors="replace"), LAYOUT_VERSION))
-
-
-def validate_separator(store: Store) -> None:
-    """Raise ImproperlyConfigured if no worker has used this store's ``sep``, which is in the names of Kombu's lists.
-
-    A command would otherwise overlook jobs, or move them to lists that nothing reads.
-    """
-    [members] = store.connection.pipeline(("SMEMBERS", store.keys.separators))
-    if isinstance(members, ResponseError):
-        return  # As in validate_layout.
-    separators = sorted(member.decode(errors="replace") for member in members)
-    if separators and store.keys.names.sep not in separators:
-        rule = f"the workers use {' or '.join(map(repr, separators))}. Use their settings, for example with -A"
-        raise invalid_setting("broker_transport_options['sep']", store.keys.names.sep, rule)
 
 
 def get_kombu_names(connection: Connection) -> KombuNames:

@@ -40,7 +40,6 @@ TEMPLATES = {
     "revision": "revision",
     "layout": "layout",
     "epoch": "epoch",
-    "separators": "separators",
     "running_pruned": "running_pruned",
     "overrides": "overrides",
     "retention": "retention",
@@ -114,7 +113,6 @@ class Keys:
         self.workers = self._build("workers")
         self.running = self._build("running")
         self.layout = self._build("layout")
-        self.separators = self._build("separators")
         self.records = self._build("records")
         self.messages = self._build("messages")
         self.outbox = self._build("outbox")

@@ -18,6 +18,7 @@ from celery_strategies.cli.options import (
     json_option,
     pass_client,
     queue_option,
+    require_settings,
     reset_option,
     single_option,
     target_options,
@@ -116,6 +117,7 @@ def rollback(client: Client, queue: str | None = None) -> None:
 
     First tell the workers that consume them with -P strategies to stop. They may still be finishing their jobs.
     """
+    require_settings(client.app)
     with show_progress("Moving jobs"):
         result = client.rollback() if queue is None else client.rollback(queue)
     for line in _describe_rollback(result):

@@ -41,6 +41,7 @@ from celery_strategies.cli.options import (
     max_rows_option,
     pass_client,
     queue_option,
+    require_settings,
     single_option,
     target_options,
 )
@@ -55,7 +56,6 @@ from celery_strategies.errors import StrategiesError, truncate_line
 from celery_strategies.settings import read_settings
 
 AGE_HELP = "30s, 10m, 2h, 1d, etc. since the job was published, started, yielded or ended, whichever came last."
-NEEDS_BACKEND = "must tell the result backend, or callers and chords would keep waiting"
 selector_options = combine(
     click.argument("ids", metavar="[TASK_ID]...", nargs=-1),
     target_options,
@@ -319,7 +319,8 @@ def retry(client: Client, start_over: bool, **options: Any) -> None:
 
     A job that has called checkpoint() resumes from its saved state, unless its task has a limit of 1.
     """
-    _require_app(client, NEEDS_BACKEND)
+    require_settings(client.app)
+    _require_result_backend(client)
     question = "Retry {} from the start?" if start_over else "Retry {}?"
     operation = partial(client.retry, start_over=start_over)
     _run(operation, question, "retried", **options)
@@ -329,6 +330,7 @@ def retry(client: Client, start_over: bool, **options: Any) -> None:
 @operation_options
 def run_now(client: Client, **options: Any) -> None:
     """Run scheduled jobs without waiting for their ETA."""
+    require_settings(client.app)
     _run(client.run_now, "Run {} now?", "made due", **options)
 
 
@@ -341,7 +343,7 @@ def move(client: Client, to: str, create: bool, **options: Any) -> None:
 
     On a cluster, a job stays in its partition. It is skipped unless the other queue is mapped to that partition.
     """
-    _require_app(client, "must know which priorities the workers of the other queue consume")
+    require_settings(client.app)
     operation = partial(client.move, to=to, create=create)
     _run(operation, f"Move {{}} to {to}?", f"moved to {to}", **options)
 
@@ -358,7 +360,7 @@ def cancel(client: Client, terminate: bool, **options: Any) -> None:
 
     A running job stops at its next checkpoint. A job that never calls checkpoint() runs on, unless it is terminated.
     """
-    _require_app(client, NEEDS_BACKEND)
+    _require_result_backend(client)
     operation = partial(client.cancel, terminate=terminate)
     question = "Cancel {}" + (", and terminate those that run" if terminate else "")
     _run(operation, f"{question}? This cannot be undone.", "cancelled", **options)
@@ -371,10 +373,12 @@ def delete(client: Client, **options: Any) -> None:
     _run(client.delete, "Delete {}? This cannot be undone.", "deleted", **options)
 
 
-def _require_app(client: Client, reason: str) -> None:
-    """Refuse to work with a bare broker URL, where Celery's defaults would be taken for the app's settings."""
+def _require_result_backend(client: Client) -> None:
+    """Refuse to work with a bare broker URL. Celery's default app would seem to have no result backend to tell."""
     if client.app.main == "default" and not (get_app_option() or client.app.conf.result_backend):
-        raise StrategiesError(f"this command {reason}: add -A")
+        raise StrategiesError(
+            "this command must tell the result backend, or callers and chords would keep waiting: add -A"
+        )
 
 
 def _run(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from celery_strategies.cli.options import CLIContext, get_app_option, host_option
+from celery_strategies.cli.options import CLIContext, get_app_option, host_option, require_settings
 from celery_strategies.errors import StrategiesError
 
 if TYPE_CHECKING:
@@ -81,6 +81,8 @@ def web(
     trusted_proxies: tuple[str, ...],
 ) -> None:
     """Serve the dashboard."""
+    if not read_only:
+        require_settings(context.app)
     try:
         import waitress
 

@@ -26,12 +26,7 @@ from celery_strategies.broker.constants import (
     UNIQUE_FIELD,
     UNRESOLVED_HEADER,
 )
-from celery_strategies.broker.publish import (
-    choose_partition_prefix,
-    get_channel_keys,
-    get_plain_client,
-    run_script,
-)
+from celery_strategies.broker.publish import choose_partition_prefix, run_script
 from celery_strategies.deduplication.declarations import UNIQUE_ATTRIBUTE, UniqueDeclaration
 from celery_strategies.deduplication.models import AWAITED_HEADER, UniqueClaim, UniqueMode
 from celery_strategies.errors import UniqueKeyError, truncate_line
@@ -66,6 +61,8 @@ class UniqueCall(NamedTuple):
     delay_ms: float = 0
     expires_at: float | None = None
     max_wait_ms: float | None = None
+    #: For a debounced call that must be published as an ordinary job, when it is due, in ISO 8601.
+    fallback_eta: str | None = None
     #: The token of a job whose result is stored, and which therefore no longer holds the key, although it is not acked.
     finished_token: str | None = None
     #: The object of ``task``, which the producer's registry may lack. The script does not get it.
@@ -91,27 +88,15 @@ class UniqueCall(NamedTuple):
 
         Celery stores a result just before the ack frees the key. A caller who has seen the result expects a new job.
         """
-        job_id, running_token, *refusal = (item.decode() for item in reply)
-        if refusal:
-            reason = refusal[0].removeprefix("LAYOUT ")
-            logger.warning("Cannot deduplicate a call of %s. %s", self.task, reason)
-            self._push_ordinary_job(channel)
+        job_id, running_token, *warnings = (item.decode() for item in reply)
+        for warning in warnings:
+            logger.warning(
+                "Cannot deduplicate a call of %s. %s", self.task, warning.removeprefix("LAYOUT ")
+            )
         task = self.task_type if running_token else None
         if task and has_readable_results(task) and has_result(task, job_id):
-            call = self._replace(finished_token=running_token, task_type=None)
-            return call.resolve_job_id(channel, call.push(channel))
+            return self._replace(finished_token=running_token).push(channel)[0].decode()
         return job_id
-
-    def _push_ordinary_job(self, channel: Any) -> None:
-        """Publish to Kombu's list, which is the same in every layout. A duplicate is better than a call that fails."""
-        envelope = json.loads(self.message)
-        if self.mode == "debounce" and self.kind == "call":
-            # Without its wait, the job would run before that of an earlier call, whose arguments would then win.
-            due_at = (self.now_ms + self.delay_ms) / 1000
-            envelope["headers"]["eta"] = datetime.fromtimestamp(due_at, timezone.utc).isoformat()
-        prefix = choose_partition_prefix(channel, self.queue, self.key)
-        list_name = get_channel_keys(channel, prefix).kombu_list(self.queue, self.priority)
-        get_plain_client(channel, prefix).lpush(list_name, json.dumps(envelope))
 
 
 def wrap_send_task(send_task: Callable[..., object]) -> Callable[..., object]:
@@ -263,9 +248,12 @@ class _Publisher:
         delay_ms = max(0, (eta or 0) - 1000 * now)
         key = hashlib.sha256(identity.encode()).hexdigest()[:32]
         envelope[UNIQUE_FIELD] = UniqueClaim(key, self._token, self._declaration.mode).encode()
+        fallback_eta = None
         if self._is_debounced:
             delay_ms = self._declaration.wait_ms
-            envelope["properties"][DUE_AT_PROPERTY] = round(now + delay_ms / 1000, 3)
+            due_at = round(now + delay_ms / 1000, 3)
+            envelope["properties"][DUE_AT_PROPERTY] = due_at
+            fallback_eta = datetime.fromtimestamp(due_at, timezone.utc).isoformat()
         if self._declaration.mode == "debounce" and self._kind != "retry":
             envelope["headers"][AWAITED_HEADER] = self._is_awaited
         return UniqueCall(
@@ -280,6 +268,7 @@ class _Publisher:
             priority=priority,
             now_ms=math.floor(1000 * now),
             delay_ms=delay_ms,
+            fallback_eta=fallback_eta,
             expires_at=expires,
             max_wait_ms=self._declaration.max_wait_ms,
             task_type=self._task,

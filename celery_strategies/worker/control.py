@@ -130,6 +130,8 @@ class ControlStore:
     def set_limit(self, app: Celery, /, **names: object) -> Mapping[str, object]:
         """Override the parts ``to``, ``rate`` and ``burst`` of a target's limit, as ``Client.set_limit`` does."""
         parts = {part: names.pop(part) for part in PARTS if part in names}
+        if bool(names.pop("reset", False)) == bool(parts):
+            raise ValueError("specify either a value for to, rate or burst, or reset=True")
         override = Override.parse(app, Target.parse(names), parts)
         override.validate(self.partitions.own)
         answers = []

@@ -190,3 +190,10 @@ def test_lowering_a_used_burst_starts_no_job(app, make_worker, count_starts, com
     assert count_starts(worker) == 3
     command(f"set-limit --{kind} {name} --burst 2")
     assert count_starts(worker) == 3
+
+
+def test_remote_control_removes_an_override_only_with_reset(make_worker):
+    worker = make_worker()
+    worker.control("set_limit", queue="jobs", to=1)
+    assert "reset=True" in worker.control("set_limit", queue="jobs")["error"]
+    assert "default" in worker.control("set_limit", queue="jobs", reset=True)["ok"]

@@ -79,7 +79,7 @@ def test_a_deleted_queue_leaves_the_status_the_metrics_and_redis(redis, use, del
         for key in redis.client.keys("strategies:*")
         if redis.client.ttl(key) == -1
     }
-    assert kept <= {"audit_log", "epoch", "layout", "separators"}
+    assert kept <= {"audit_log", "epoch", "layout"}
 
 
 def test_a_queue_that_is_deleted_beside_its_worker_leaves_with_it(

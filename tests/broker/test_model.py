@@ -82,7 +82,7 @@ CLAIMS = [
 
 #: The keys without an expiry, and the fields of a queue's state, that may outlast all jobs and workers.
 PERMANENT_KEYS = (
-    r"layout|epoch|separators|revoked|queues|overrides|records|messages|repeats|failed_ids|kept_bytes:\w+"
+    r"layout|epoch|revoked|queues|overrides|records|messages|repeats|failed_ids|kept_bytes:\w+"
     r"|\{\w+\}:(state|marker|failed|succeeded|cancelled|expired|by_tenant|evictable|protected)"
 )
 PERMANENT_FIELDS = (

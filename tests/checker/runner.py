@@ -30,7 +30,7 @@ KEPT_JOB_KEYS = (
 )
 #: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
 PERMANENT_KEYS = (
-    r"_kombu\.binding.*|strategies:(layout|epoch|separators|revoked|queues|plans|partitions|kept_bytes:\w+|"
+    r"_kombu\.binding.*|strategies:(layout|epoch|revoked|queues|plans|partitions|kept_bytes:\w+|"
     rf"audit_log:\w+|\{{\w+\}}:(state|marker|last_marker)|{KEPT_JOB_KEYS})"
 )
 #: The keys that may expire later than ``MAX_TTL``: statistics, and records whose number does not follow the traffic.

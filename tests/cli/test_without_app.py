@@ -36,7 +36,7 @@ def run(redis, tmp_path) -> Callable[..., str]:
     return run
 
 
-def test_queues_are_read_and_controlled(run, send, make_worker, redis):
+def test_queues_are_read_and_controlled(run, send, make_worker):
     worker = make_worker(strategies_fair_share=True)
     send("a", tenant="acme")
     worker.step()
@@ -57,10 +57,6 @@ def test_queues_are_read_and_controlled(run, send, make_worker, redis):
     run("retention")
     assert "resume" in run("audit-log")
     assert run("repair") == "Nothing to repair.\n"
-    worker.step()
-    worker.stop()
-    assert "Stock workers can now see all jobs of jobs" in run("rollback")
-    assert redis.client.llen("jobs") == 1
 
 
 def test_a_task_that_redis_does_not_know_is_refused(run):
@@ -88,20 +84,28 @@ def test_transport_options_come_from_a_configuration_module(run, app, send, tmp_
     assert status["queues"]["jobs"]["waiting"] == 1
 
 
-def test_a_rollback_does_not_write_to_lists_that_no_worker_reads(
-    run, app, send, make_worker, redis, tmp_path
+@pytest.mark.parametrize(
+    ("line", "destination"),
+    [
+        ("rollback", "jobs:4"),
+        ("jobs run-now a --force", "jobs:4"),
+        ("jobs move a --to other --create --force", "other:4"),
+    ],
+)
+def test_no_job_is_written_to_a_list_that_no_worker_reads(
+    run, app, send, make_worker, redis, tmp_path, line, destination
 ):
-    app.conf.broker_transport_options = options = {"sep": ":"}
-    send("a", priority=3, countdown=600)
+    app.conf.broker_transport_options = options = {"sep": ":", "priority_steps": [0, 4]}
+    send("a", task_id="a", priority=4, countdown=600)
     worker = make_worker()
     worker.drain()
     worker.stop()
-    assert "the workers use ':'" in run("rollback", 1)
+    assert "add -A or --config" in run(line, 1, options=f"--result-backend {redis.url}")
     (tmp_path / "broker.py").write_text(f"broker_transport_options = {options}")
-    run("rollback", options="--config broker")
-    assert redis.client.llen("jobs:3") == 1
+    run(line, options="--config broker")
+    assert redis.client.llen(destination) == 1
 
 
-def test_a_move_is_refused_because_the_priority_steps_are_unknown(run, send):
-    send("a", task_id="waiting")
-    assert "add -A" in run("jobs move waiting --to other --create --force", 1)
+@pytest.mark.parametrize("line", ["jobs retry a --force", "web"])
+def test_the_other_commands_that_queue_jobs_are_refused_too(run, redis, line):
+    assert "add -A or --config" in run(line, 1, options=f"--result-backend {redis.url}")

@@ -1,7 +1,7 @@
 -- Publish a unique or debounced job, unless another job holds its key. See _unique.lua.
 -- ARGV: prefix, call (JSON; see UniqueCall in publisher.py), message
 -- Returns: {the id of the job that stands for this call, that job's token if it runs and awaits its result, else ''}
---   If the data layout has an unknown version, nothing is published, and a third item says why.
+--   If the data layout has an unknown version, the job is published as an ordinary one, and a third item says why.
 -- Safe to repeat: a call whose message still holds the key adds nothing. As with any publish, a call that is repeated
 --   after its job has freed the key publishes the job again.
 local generations = require_lazily('generations')
@@ -20,6 +20,13 @@ local hash = keys.unique(request.key)
 
 local refusal = layout.refuse_unknown(redis.call('MGET', keys.layout)[1])
 if refusal then
+  if request.fallback_eta then
+    -- Without its wait, a debounced job would run before that of an earlier call, whose arguments would then win.
+    -- Celery's header is the first key of this name. Decoding and encoding the message could change its other values.
+    message = message:gsub('"eta": ?null', '"eta": "' .. request.fallback_eta .. '"', 1)
+  end
+  -- Kombu's list is the same in every layout, and a duplicate is better than a call that fails.
+  redis.call('LPUSH', keys.kombu_list(queue, request.priority), message)
   return { request.id, '', refusal.err }
 end
 

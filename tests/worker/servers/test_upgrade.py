@@ -195,6 +195,14 @@ def test_a_debounced_call_of_an_older_producer_does_not_overtake_an_earlier_one(
     assert saved == ["first", "second", "third"]
 
 
+def test_a_batch_of_an_older_producer_keeps_its_order(app, redis, newer_layout, make_worker, log):
+    deduplicated = unique(app.tasks["late"])
+    asyncio.run(publish(deduplicated.s("a"), app.tasks["work"].s("b"), deduplicated.s("c")))
+    redis.client.decr(KEYS.layout)
+    make_worker().drain()
+    assert log.read() == ["a", "a done", "b", "c", "c done"]
+
+
 def test_celerys_own_calls_change_nothing_in_a_newer_layout(app, redis, make_worker, send, caplog):
     setup(app)
     send("a", task_id="a", countdown=600)

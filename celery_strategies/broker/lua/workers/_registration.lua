@@ -179,7 +179,6 @@ function registration.register(worker_id, request)
   if info.slots > 0 or #info.queues > 0 then -- The probe of `doctor` has neither, and must change nothing.
     call('SET', keys.layout, constants.LAYOUT_VERSION)
     call('SET', keys.epoch, clock.now_us, 'NX')
-    call('SADD', keys.separators, kombu_names.SEP)
   end
   if request.clock_stepped then
     expire_deadlines(worker_id, info.queues)
