@@ -372,3 +372,19 @@ def test_jobs_can_be_deleted_while_redis_is_full(jobs, publish, redis):
         assert jobs.delete(JobSelector()).changed == 1
     finally:
         redis.client.config_set("maxmemory", 0)
+
+
+def test_a_retry_includes_a_job_whose_failure_a_worker_reports_meanwhile(
+    jobs, store, publish, fake_worker, monkeypatch
+):
+    def claim_and_apply(*arguments):
+        store.claim_report(["jobs"], 60_000)
+        return apply_edits(*arguments)
+
+    publish("lost")
+    worker = fake_worker("dead")
+    store.ack_early(worker.fetch().tag)
+    store.unregister("dead")
+    monkeypatch.setattr("celery_strategies.admin.jobs.operation.apply_edits", claim_and_apply)
+    assert jobs.retry(JobSelector(queue="jobs")).changed == 1
+    assert jobs.get_job("lost").state is JobState.WAITING

@@ -160,7 +160,16 @@ class Operation:
                     end_holds(part.store, queue, self.search.selector.tenant)
         # Last, because removing a failed job may let workers take the jobs that have stopped behind it.
         for batch in chain.from_iterable(finished):
-            self._apply(self._plan(batch))
+            self._edit_finished(batch)
+
+    def _edit_finished(self, jobs: list[Job]) -> None:
+        """Change finished jobs. A worker that reports a failure changes its record, which must then be read again."""
+        for _ in range(MAX_ATTEMPTS):
+            if not (missed := self._apply(self._plan(jobs))):
+                return
+            ends = {(job.fingerprint, job.finished_at) for job in missed}
+            found = self.search.locate({job.id for job in missed})
+            jobs = [job for job in found if (job.fingerprint, job.finished_at) in ends]
 
     def _edit_queue(self, part: StoreSearch, queue: str) -> None:
         """Change the selected jobs of a queue that are queued or scheduled, each tenant's in their order."""
