@@ -463,3 +463,10 @@ def test_a_cancel_says_so_if_a_job_keeps_getting_away(
     running = start("a")
     before_first_change(lambda: store.schedule(running.tag, time.time() + 60))
     assert "1 job skipped: changed during the search" in command("jobs cancel a -f", 1)
+
+
+def test_a_cancelled_job_gets_an_extended_result(app):
+    app.conf.result_extended = True
+    result = app.tasks["add"].apply_async([1, 2], countdown=600)
+    Client(app).cancel(result.id)
+    assert (result.state, result.name, result.args) == ("REVOKED", "add", [1, 2])

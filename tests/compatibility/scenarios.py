@@ -285,7 +285,12 @@ def revoked_before_its_eta(deployment: Deployment) -> Any:
     result = deployment.send("noop", countdown=3)
     wait_until(lambda: deployment.control("scheduled"), "the task is scheduled")
     result.revoke()
-    return deployment.wait_for_outcome(result)
+    outcome = deployment.wait_for_outcome(result)
+    # Celery's handler of the command stores a result without these. Here that races with the slot's full result, which
+    # a stock worker stores only at the ETA. docs/limitations.md names the difference.
+    for name in ("children", "name", "args", "kwargs", "worker", "retries", "queue"):
+        del outcome[name]
+    return outcome
 
 
 def terminate_task(deployment: Deployment, task: str, **options: Any) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -122,6 +123,9 @@ def test_the_trial_the_switch_and_a_rollback_run_each_job_once(runner, server, t
 
     runner.run_page(GUIDE, blocks=parse_section(GUIDE, "4. Switch one queue at a time"))
     runner.run("celery -A proj strategies doctor", "...celery also has stock workers: old@...", "")
+    cancel_consumer = f"celery -A proj control -d old@{socket.gethostname()} cancel_consumer celery"
+    runner.run(f"{cancel_consumer} --timeout 60", "...no longer consuming from celery...", "")
+    wait_until(lambda: not server.client.exists("unacked"), "the stock worker has started its jobs")
     find_worker("old").terminate()
     wait_for_stop(find_worker("old"))
     assert wait_for_tenants("new") == {"coil"}

@@ -90,7 +90,7 @@ def test_inline_commands_and_the_examples_in_the_help_run(app, start_worker, sen
     worker.end(signal.SIGQUIT)
     command("rollback")
     for line in sorted(last, reverse=True):
-        assert command(line)
+        assert command(f"{line} --force" if line == "remove-data" else line)
 
 
 @pytest.mark.slow
