@@ -27,8 +27,11 @@ def redis(start_redis):
 def warm_up(fleet: Fleet):
     """Redis takes memory for each script, and for each kind of command, when it first runs."""
     fleet.store.set_queue_options("other", FAIR)
-    fleet.publish("first*2", "other")
+    fleet.publish("first*3", "other")
+    fleet.classify("other")
     slot = fleet.slot("other")
+    slot.fetch()
+    slot.ack_retried()
     slot.start(TaskLimit("other", LimitRule(1)))
     slot.schedule(-1)
     fleet.store.promote_scheduled(["other"])
