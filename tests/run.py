@@ -32,7 +32,7 @@ def main() -> None:
     )
     # Slow tests spend much of their time waiting, for leases and timeouts.
     cpus = os.cpu_count() or 1
-    processes = min(3 * cpus if options.gate or options.full else cpus + 1, 16)
+    processes = min(3 * cpus if options.gate or options.full else 2 * cpus, 16)
     defaults = [] if has_paths else ["-n", str(processes)]
     if options.gate:
         lines = Path("tests/gate.txt").read_text().splitlines()

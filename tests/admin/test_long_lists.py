@@ -18,6 +18,8 @@ from celery_strategies.broker.operations.queries import get_kombu_lists
 from celery_strategies.errors import StrategiesError
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 COUNT = 3000
 UNWANTED = JobSelector(queue="jobs", task="unwanted")
 WANTED = [number for number in range(COUNT) if number % 3]
@@ -83,7 +85,6 @@ def test_one_job_is_found_deep_in_a_list(app, store, backlog):
     assert list_numbers(jobs) == [number for number in range(COUNT) if number != 2000]
 
 
-@pytest.mark.slow
 def test_workers_fetch_in_order_during_a_delete(app, store, backlog, fetch):
     fetched = []
     result = Client(app).delete(UNWANTED, on_progress=lambda _: fetched.extend(fetch(30)))
@@ -93,7 +94,6 @@ def test_workers_fetch_in_order_during_a_delete(app, store, backlog, fetch):
     assert result.changed == COUNT - len(fetched) > COUNT // 4
 
 
-@pytest.mark.slow
 def test_a_killed_move_loses_and_doubles_nothing_and_can_be_repeated(
     app, store, backlog, fetch, monkeypatch
 ):

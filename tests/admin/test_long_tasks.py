@@ -15,6 +15,8 @@ from celery_strategies.stats.models import Stats, Usage, UsageByTenant
 from tests.support.usage import report_usage
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 EXPORTS = {"count": 8, "run_time": 120, "wait": 60}
 CLICKS = {"count": 40, "run_time": 0.2, "wait": 50}
 

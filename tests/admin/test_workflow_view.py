@@ -10,6 +10,8 @@ from celery import chain, chord, group
 from celery_strategies import Client, JobSelector, setup
 from celery_strategies.admin import JobNotFoundError
 
+pytestmark = pytest.mark.slow
+
 #: Each has the jobs a to e.
 SHAPES = {
     "chain": chain,

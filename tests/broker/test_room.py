@@ -15,6 +15,8 @@ from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, Ta
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, Fleet, build_message
 
+pytestmark = pytest.mark.slow
+
 MAXMEMORY = 10_000_000
 
 

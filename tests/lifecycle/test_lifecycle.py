@@ -33,6 +33,8 @@ from tests.lifecycle.model import DELAY, HISTORY_STATES, SLOTS, Job, Model
 from tests.lifecycle.project import ENDINGS, TASKS, Project
 from tests.support.in_process import InProcessWorker
 
+pytestmark = pytest.mark.slow
+
 SEQUENCES = int(os.environ.get("LIFECYCLE_SEQUENCES", "0"))
 QUICK_SEQUENCES = 6
 

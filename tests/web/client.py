@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import html
 import re
-from typing import Any
+from typing import Any, ClassVar
 
 from flask import Flask
+from jinja2.bccache import Bucket, BytecodeCache
 from werkzeug.test import TestResponse
 
 CSRF_HEADERS = {"X-Strategies": "1"}
@@ -18,10 +19,23 @@ def get_text(markup: str) -> str:
     return " ".join(html.unescape(re.sub(r"<[^>]*>", " ", markup)).split())
 
 
+class SharedBytecodeCache(BytecodeCache):
+    """Compile each template once for all tests, although each has its own Flask app."""
+
+    compiled: ClassVar[dict[str, bytes]] = {}
+
+    def load_bytecode(self, bucket: Bucket) -> None:
+        bucket.bytecode_from_string(self.compiled.get(bucket.key, b""))
+
+    def dump_bytecode(self, bucket: Bucket) -> None:
+        self.compiled[bucket.key] = bucket.bytecode_to_string()
+
+
 class DashboardClient:
     """Flask's test client. Each GET sees a snapshot that is newer than what the test has done."""
 
     def __init__(self, flask_app: Flask) -> None:
+        flask_app.jinja_env.bytecode_cache = SharedBytecodeCache()
         self.dashboard = flask_app.extensions["dashboard"]
         self.http = flask_app.test_client()
 
