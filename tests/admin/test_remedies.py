@@ -18,6 +18,8 @@ from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, Ta
 from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.settings import LimitRule
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def remedy(app, monkeypatch):

@@ -16,6 +16,8 @@ from celery_strategies.simulation.replay import LoggedJob, read_log, replay_log
 from celery_strategies.simulation.worker import SimulatedWorker
 from tests.broker.fleet import FAIR, Fleet
 
+pytestmark = pytest.mark.slow
+
 HEADER = "submit_s,tenant,run_s\n"
 
 

@@ -31,7 +31,7 @@ from tests.resumable.long_jobs import FAIR, of, run_out, run_with_a_yield_at_eac
 from tests.support.records import get_records
 from tests.support.waiting import sleep
 
-pytestmark = pytest.mark.usefixtures("no_throttle")
+pytestmark = [pytest.mark.usefixtures("no_throttle"), pytest.mark.slow]
 
 
 @pytest.fixture
