@@ -108,7 +108,10 @@ def _get_given(**arguments: object) -> dict[str, Any]:
 def _as_id(task_id: object) -> str:
     """Return an id as text. A job is refused, because its id may also be that of other tenants' jobs."""
     if isinstance(task_id, Job):
-        raise ValueError("expected a task id, but got a Job: pass job.id")
+        raise ValueError(
+            "expected a task id, but got a Job: pass job.id. "
+            "If tenants can have the same id, also select by job.tenant"
+        )
     return str(task_id)
 
 
@@ -133,7 +136,7 @@ class Client:
     methods block, so call them with `asyncio.to_thread` in a coroutine. In a script, use `with Client(app) as client`.
 
     A duration is a number of seconds, or a `timedelta`. A `timeout` of None means that there is no limit. The methods
-    that change jobs take a `JobSelector`, or the id of a job.
+    that change jobs take a `JobSelector`, or an id. An id selects every job that has it, whatever its tenant.
 
     Changes are in the audit log. They are made in small atomic steps, so an interrupted call can be repeated.
 
@@ -315,9 +318,8 @@ class Client:
                 print(job.state.value, job.progress)
             ```
         """
-        return self.get_jobs([task_id], queue=queue, tenant=tenant, timeout=timeout).get(
-            str(task_id)
-        )
+        jobs = self.get_jobs([task_id], queue=queue, tenant=tenant, timeout=timeout)
+        return jobs.get(str(task_id))
 
     @_connected
     def get_position(
@@ -746,7 +748,8 @@ class Client:
             tenant: The tenant. A tenant that is paused in all queues cannot be resumed in only one.
             task: The task name.
         """
-        return self._resume(Target.parse(_get_given(queue=queue, tenant=tenant, task=task)))
+        target = Target.parse(_get_given(queue=queue, tenant=tenant, task=task))
+        return self._resume(target)
 
     def _resume(self, target: Target) -> Change:
         queue, tenant, _ = target

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import closing
 from functools import reduce, wraps
 from typing import Any, Protocol
 
@@ -41,7 +40,7 @@ def pass_client(command: Callable[..., None]) -> Callable[..., None]:
     @wraps(command)
     def call(context: CLIContext, /, **options: object) -> None:
         given = {name: value for name, value in options.items() if value not in (None, ())}
-        with closing(Client(context.app, Actor.for_current_user("command"))) as client:
+        with Client(context.app, Actor.for_current_user("command")) as client:
             try:
                 command(client, **given)
             except ValueError as error:

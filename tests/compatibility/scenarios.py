@@ -286,10 +286,19 @@ def revoked_before_its_eta(deployment: Deployment) -> Any:
     wait_until(lambda: deployment.control("scheduled"), "the task is scheduled")
     result.revoke()
     outcome = deployment.wait_for_outcome(result)
-    # Celery's handler of the command stores a result without these. Here that races with the slot's full result, which
+    # Celery's handler of the command stores a bare result. Here that races with the slot's full result, which
     # a stock worker stores only at the ETA. docs/limitations.md names the difference.
-    for name in ("children", "name", "args", "kwargs", "worker", "retries", "queue"):
-        del outcome[name]
+    full = {
+        "children": [],
+        "name": "noop",
+        "args": [],
+        "kwargs": {},
+        "worker": "<worker>",
+        "retries": 0,
+        "queue": "celery",
+    }
+    bare = dict.fromkeys(full, "absent") | {"children": None}
+    assert {name: outcome.pop(name) for name in full} in (full, bare)
     return outcome
 
 
