@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -129,21 +130,22 @@ class OperatorStore(Store):
         priorities: Collection[int] = ALL_PRIORITIES,
         batch_size: int = PURGE_BATCH_SIZE,
     ) -> int:
-        """Like :meth:`purge`, but spare the jobs that have an ETA, and those that have yielded or backed off."""
+        """Like :meth:`purge`, but spare the jobs that are not due, and those that have yielded or backed off."""
+        now_ms = time.time() * 1000  # A job that comes due during a long purge is spared too.
         total = 0
         for _ in range(MAX_PURGE_PASSES):
             self.return_jobs()
-            deleted = sum(self._purge_backlog_in_batches(queue, priorities, batch_size))
+            deleted = sum(self._purge_backlog_in_batches(queue, priorities, now_ms, batch_size))
             if not deleted:
                 break
             total += deleted
         return total
 
     def _purge_backlog_in_batches(
-        self, queue: str, priorities: Iterable[int], batch_size: int
+        self, queue: str, priorities: Iterable[int], now_ms: float, batch_size: int
     ) -> Iterator[int]:
         """Read each waiting job once, in the direction in which workers move them. Yield the numbers deleted."""
-        run = partial(self.run_script, "purge_backlog", queue)
+        run = partial(self.run_script, "purge_backlog", queue, now_ms)
         for priority in priorities:
             left = self.connection.execute("LLEN", self.keys.kombu_list(queue, priority))
             while left:

@@ -1,6 +1,6 @@
--- Delete a batch of a queue's waiting jobs, but spare those that a stock worker would hold: the jobs with an ETA or a
--- debounce delay, even if they are due, and those that have yielded or backed off. Their unique keys stay too.
--- ARGV: prefix, queue, batch size, then where to look, which is one of:
+-- Delete a batch of a queue's waiting jobs, but spare those that a stock worker would hold: the jobs whose ETA or
+-- debounce delay is still ahead, and those that have yielded or backed off. Their unique keys stay too.
+-- ARGV: prefix, queue, the caller's time (Unix ms), batch size, then where to look, which is one of:
 --   'list', priority
 --   'subqueues', priority, the lowest score to read in the first subqueue, subqueue, ...
 -- Returns: {jobs deleted, jobs read}, or for 'subqueues' {jobs deleted, subqueues done, the next lowest score}
@@ -12,10 +12,11 @@ local subqueues = require('subqueues')
 local unique = require('unique')
 
 local queue = ARGV[2]
-local place = ARGV[4]
-local priority = ARGV[5]
-local batch_size = tonumber(ARGV[3])
-local FIRST_SUBQUEUE = 7
+local now_ms = tonumber(ARGV[3])
+local batch_size = tonumber(ARGV[4])
+local place = ARGV[5]
+local priority = ARGV[6]
+local FIRST_SUBQUEUE = 8
 
 local deleted = 0
 local read = 0
@@ -40,10 +41,19 @@ local function has_started(properties)
   return is_set(properties[constants.CHECKPOINT_PROPERTY]) or is_set(properties[models.BACKOFF_SINCE_PROPERTY])
 end
 
+-- Return whether an ETA is still ahead, or cannot be read. As in Celery, a time without an offset is in UTC.
+local function is_ahead(eta)
+  local eta_ms = messages.parse_time(eta) or messages.parse_time(tostring(eta):gsub('Z$', '') .. '+00:00')
+  return not eta_ms or eta_ms > now_ms
+end
+
 -- Return whether a decoded message must stay.
 local function is_spared(envelope)
-  local properties = envelope.properties
-  return is_set(envelope.headers.eta) or is_set(properties[constants.DUE_AT_PROPERTY]) or has_started(properties)
+  if is_set(envelope.headers.eta) and is_ahead(envelope.headers.eta) then
+    return true
+  end
+  local due_at = tonumber(envelope.properties[constants.DUE_AT_PROPERTY]) or 0
+  return 1000 * due_at > now_ms or has_started(envelope.properties)
 end
 
 -- Delete a job that has left its place. One from Kombu's list has no record.
@@ -98,7 +108,7 @@ if place == 'list' then
   return { deleted, read }
 end
 for i = FIRST_SUBQUEUE, #ARGV do
-  local lowest = purge_subqueue(ARGV[i], i == FIRST_SUBQUEUE and ARGV[6] or '-inf')
+  local lowest = purge_subqueue(ARGV[i], i == FIRST_SUBQUEUE and ARGV[7] or '-inf')
   subqueues.unlist_if_empty(queue, priority, ARGV[i])
   if lowest then
     return { deleted, i - FIRST_SUBQUEUE, lowest }
