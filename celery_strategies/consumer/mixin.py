@@ -207,9 +207,10 @@ class StrategyConsumerMixin(ConsumerMixin):
         if is_starting:
             slot.set_phase(Phase.IDLE)
             has_worked = False
+        elif slot.table.worker.has_unreported_jobs and self._report_next_job():
+            has_worked = True
         else:
-            has_worked = slot.table.worker.has_unreported_jobs and self._report_next_job()
-            has_worked |= self._deliver_next()
+            has_worked = self._deliver_next()
         if not has_worked:
             self._on_slot_idle()
         return has_worked
@@ -265,9 +266,12 @@ class StrategyConsumerMixin(ConsumerMixin):
         return delivery.open()
 
     def _report_next_job(self) -> bool:
-        """Claim and report one failed or cancelled job of the worker's queues, and return whether there was one."""
+        """Claim and report one failed or cancelled job of the worker's queues, and return whether that was done."""
         slot = self._slot
         context = self._slot.context
+        # A fetch from no queue acks the previous job, which frees its limits, and shows that the slot isn't stuck.
+        if slot.fetch((), "priority"):
+            return False  # Redis has a job for this slot already, whose reply was lost.
         slot.table.worker.has_unreported_jobs = False
         claim_ms = int(context.settings.short_lease * 1000)
         with slot.stores.acquire() as store:
@@ -283,8 +287,8 @@ class StrategyConsumerMixin(ConsumerMixin):
                 job.reference.decode(errors="replace"),
                 job.queue,
             )
-        else:
-            slot.call_with_retry(lambda store: store.confirm_report(job, disposal))
+            return False  # While the result backend is down, reports must not hold up all jobs.
+        slot.call_with_retry(lambda store: store.confirm_report(job, disposal))
         return True
 
     # The hooks of the loop, which a Celery worker overrides

@@ -78,7 +78,8 @@ class Slot:
         worker = self.table.worker
         state = self.state
         wakeup_number = worker.wakeup_number
-        is_woken = wakeup_number != worker.answered_wakeup
+        # A call that only acks leaves the wakeup and the preferred queue to the next fetch.
+        is_woken = bool(queues) and wakeup_number != worker.answered_wakeup
         state.call_number += 1
         self._fetched_at = time.monotonic()
         had_job = self.table.phases[self.index] >= Phase.FETCHED
@@ -106,7 +107,8 @@ class Slot:
             self.stores.put(store)
         worker.fetched_at = self._fetched_at
         worker.fetches_fail_since = 0
-        self.preferred_queue = None
+        if queues:
+            self.preferred_queue = None
         if self.pending_ack:
             self.last_ack, self.pending_ack = self.pending_ack, None
         if is_woken and wakeup_number == worker.wakeup_number:

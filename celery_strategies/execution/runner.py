@@ -161,7 +161,10 @@ class TaskConsumer(StrategyConsumerMixin):
         self.runner.apply(command)
 
     def _report_job(self, job: PendingReport | CancelledJob) -> Disposal:
-        return report_job(self.runner.app, job, self.runner.event_dispatcher, self.runner.hostname)
+        runner = self.runner
+        disposal = report_job(runner.app, job, runner.event_dispatcher, runner.hostname)
+        runner.flush_events()
+        return disposal
 
     def _on_slot_idle(self) -> None:
         self.runner.flush_events()

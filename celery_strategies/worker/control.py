@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from copy import deepcopy
 from functools import lru_cache, partial
 from typing import Any
@@ -41,6 +42,7 @@ from celery_strategies.publishing.hidden_jobs import get_known_queues
 from celery_strategies.publishing.limits import find_declared_rule, get_rate_limit
 from celery_strategies.settings import ALL_TENANTS, read_settings
 from celery_strategies.upstream import worker as upstream
+from celery_strategies.utils import override_item
 from celery_strategies.worker.limit_overrides import PARTS, Override
 from celery_strategies.worker.pools.base import SlotHandle, SlotPool, is_revoking
 
@@ -56,6 +58,8 @@ MAX_SCHEDULED_BYTES = 10_000_000
 ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
 #: Commands that revoke jobs, and may terminate them.
 REVOKE_COMMANDS = ("revoke", "revoke_by_stamped_headers", "terminate", TERMINATE_COMMAND)
+#: Commands that change which queues the worker consumes.
+QUEUE_COMMANDS = ("add_consumer", "cancel_consumer")
 #: Not in Celery's registry, where they would reach stock workers, and replace an app's commands of the same names.
 OWN_COMMANDS = {"set_limit", "pause", "resume"}
 #: Commands that concern jobs or tasks rather than the worker that receives them.
@@ -260,15 +264,35 @@ class ControlHandlers:
         reply: object = None
         token = is_revoking.set(command in REVOKE_COMMANDS)
         try:
-            reply = handler(panel, **arguments)
+            with self._changing_queues_now() if command in QUEUE_COMMANDS else nullcontext():
+                reply = handler(panel, **arguments)
             return reply
         finally:  # A handler may raise after it has made its change.
             is_revoking.reset(token)
+            if command in ("revoke", "terminate"):
+                # Otherwise the slots would start later jobs until the sidecar has seen the revoked ones.
+                self.context.table.worker.has_unreported_jobs = True
             # "hello" brings the revokes of another worker.
             if command == "hello" or not _is_builtin_inspect_command(command):
                 self.propagate_changes()
             if _is_audited(command):
                 self._audit(command, arguments, reply)
+
+    @contextmanager
+    def _changing_queues_now(self) -> Iterator[None]:
+        """Change the worker's queues before the reply. Celery leaves that to its loop, for which slots do not wait."""
+        call_soon = self.consumer.call_soon
+
+        def call_now(function: Callable[..., object], *args: object, **kwargs: object) -> None:
+            try:
+                function(*args, **kwargs)
+            except REDIS_ERRORS:
+                # The caller gets the error. Celery's own list of queues has changed, so the slots must still follow.
+                call_soon(self.consumer.task_consumer.consume)
+                raise
+
+        with override_item(vars(self.consumer), "call_soon", call_now):
+            yield
 
     def _audit(self, command: str, arguments: Mapping[str, object], reply: object) -> None:
         """Record a command in the audit log, unless it was refused. A failure is logged, since the command has run."""
@@ -297,7 +321,7 @@ class ControlHandlers:
     def _validate_new_queue(self, queue: Any, **options: object) -> None:
         """Raise ImproperlyConfigured for a queue that would be refused at startup.
 
-        Celery adds the queue only after it has replied, when an error would end the worker.
+        Celery would keep the queue in its list despite the error, which would then end the worker at a reconnect.
         """
         if not isinstance(queue, str) or queue.encode(errors="replace").decode() != queue:
             raise invalid_setting("queue", queue, "must be a string that can be encoded as UTF-8")
