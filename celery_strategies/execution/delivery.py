@@ -119,10 +119,10 @@ class TaskDelivery(Delivery):
     has_retried = False
     #: Whether the job may publish its retry, its replacement or its next steps. A cancel then concerns those.
     may_publish = False
-    #: Whether Redis has said that the job is cancelled, and whether it ends that way because it has not succeeded.
-    is_cancelled = ends_as_cancelled = False
-    #: Whether ``revoke(terminate=True, signal="SIGUSR1")`` has interrupted the job. It then ends as on a stock worker.
-    is_interrupted_by_revoke = False
+    #: Whether the job is cancelled, and ends that way because it has not succeeded.
+    ends_as_cancelled = False
+    #: Whether a revoke has kept the job's retry from being published.
+    is_retry_revoked = False
     #: The ids in the job's workflow. Set when its function has returned.
     step_ids: Collection[str] = ()
     #: The request with the workflow that the job must not continue.
@@ -197,6 +197,8 @@ class TaskDelivery(Delivery):
                 self.report_cancellation()
             elif not (result and self.hooks.report(result)):
                 self._report_result(result)
+            if self.is_retry_revoked:
+                self._report_revoked_retry()
 
     def _start(self) -> Outcome | None:
         """Ack the job unless it has ``acks_late``, and mark it as running. Return an outcome if it must not start."""
@@ -270,29 +272,37 @@ class TaskDelivery(Delivery):
         return trace()
 
     def publish_retry(self, publish: Callable[[], object]) -> object:
-        """Call a blocking function that publishes the job's retry, and return its result."""
-        result = publish()
+        """Call a blocking function that publishes the job's retry, unless the job is cancelled or revoked."""
+        result = None
+        match self.check_cancelled(will_publish=True):
+            case CancelReason.CANCELLED:
+                self.ends_as_cancelled = True
+            case CancelReason.REVOKED:
+                self.is_retry_revoked = True
+            case None:
+                result = publish()
         self.has_retried = True  # With retry(throw=False), the tracer's result does not show it.
         return result
 
     @shielded
-    def check_cancelled(self, *, will_publish: bool = False) -> bool:
-        """Ask Redis whether the job is cancelled. If Redis does not answer, the job goes on, as on a stock worker.
+    def check_cancelled(self, *, will_publish: bool = False) -> CancelReason | None:
+        """Ask Redis whether the job is cancelled or revoked. Without an answer, it goes on, as on a stock worker.
 
         Args:
             will_publish: Whether the job is about to publish its retry, its replacement or its next steps.
         """
+        reason = None
         with suppress(*REDIS_ERRORS), self.blocking_stores.acquire() as store:
             check = partial(store.check_cancelled, self.reservation.tag, will_publish=will_publish)
             was_open = store.connection.is_open()
             try:
-                self.is_cancelled = check()
+                reason = check()
             except ConnectionLost:
                 # A hosted Redis closes a connection that is idle during a long job.
                 if was_open:
-                    self.is_cancelled = check()
-        self.may_publish |= will_publish and not self.is_cancelled
-        return self.is_cancelled
+                    reason = check()
+        self.may_publish |= will_publish and reason is not CancelReason.CANCELLED
+        return reason
 
     def on_return(self, error: BaseException | None) -> None:
         """Handle the end of the task's function. Redis is asked only if a cancel would change what happens next.
@@ -303,10 +313,8 @@ class TaskDelivery(Delivery):
         self.hooks.on_return(error)
         if error is None and not self.ends_as_cancelled:
             self._stop_workflow_if_cancelled()
-        elif isinstance(error, Exception) and not (
-            self.may_publish or self.is_interrupted_by_revoke
-        ):
-            self.ends_as_cancelled = self.is_cancelled or self.check_cancelled()
+        elif isinstance(error, Exception) and not (self.may_publish or self.ends_as_cancelled):
+            self.ends_as_cancelled = self.check_cancelled() is CancelReason.CANCELLED
         if self.ends_as_cancelled and isinstance(error, Exception | None):
             if error is not None and not isinstance(error, TaskPredicate):
                 name = f"{self.request.type}[{self.request.id}]"
@@ -319,7 +327,7 @@ class TaskDelivery(Delivery):
         request = next(iter(self.request.task.request_stack.stack), None)
         if request is None or not (request.chain or request.callbacks or request.chord):
             return
-        if self.check_cancelled(will_publish=True):
+        if self.check_cancelled(will_publish=True) is CancelReason.CANCELLED:
             self._detached_workflow = detach_workflow(request)
         else:
             steps = find_steps(request.chain, request.callbacks, request.chord)
@@ -384,6 +392,15 @@ class TaskDelivery(Delivery):
         if not upstream.is_termination_recorded(request):
             upstream.discard(request, reason.value)
 
+    def _report_revoked_retry(self) -> None:
+        """Do what a worker would do on receiving the retry. Only now can ``RETRY`` no longer overwrite ``REVOKED``."""
+        if isinstance(
+            self._reported, Retry
+        ):  # Otherwise the job's own end has decided about its workflow.
+            self.slot.state.stats_entry = b""
+            end_later_steps(self.request.task.backend, upstream.get_context(self.request))
+        upstream.discard(self.request, CancelReason.REVOKED.value)
+
     def _report_escaped(self, error: BaseException) -> None:
         """Tell the request about an exception that has escaped the tracer. Call this while handling the exception."""
         is_exit = not isinstance(error, Exception)
@@ -408,8 +425,6 @@ class TaskDelivery(Delivery):
             self.count_as("retried", self.request.type)
         elif self.is_acked:
             self.count_as("failed", self.request.type)
-            if self.is_interrupted_by_revoke:
-                return
             with_arguments = should_keep_failed(self.request.task, self.message)
             self.settle(Failed(describe_failure(info, self.raised), with_arguments))
 

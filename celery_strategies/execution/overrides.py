@@ -105,12 +105,6 @@ def _has_same_arguments(
         return False
 
 
-def _send_unless_cancelled(delivery: TaskDelivery, send: Callable[[], object]) -> object:
-    """Publish a retry, unless its job is cancelled."""
-    delivery.ends_as_cancelled = delivery.check_cancelled(will_publish=True)
-    return None if delivery.ends_as_cancelled else send()
-
-
 def _get_first_sent_at(delivery: TaskDelivery) -> dict[str, object]:
     """Return the property by which a revoke tells the later steps of a job's workflow from new jobs with their ids."""
     properties = delivery.envelope["properties"]
@@ -151,10 +145,7 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
         properties = delivery.hooks.get_properties() if name == delivery.request.type else {}
         if properties and _has_same_arguments(delivery, *args, **options):
             options.update(properties)
-        publish = partial(
-            delivery.publish_retry,
-            partial(_send_unless_cancelled, delivery, partial(send_task, name, *args, **options)),
-        )
+        publish = partial(delivery.publish_retry, partial(send_task, name, *args, **options))
         if defer_retry(publish):
             return None  # Task.retry() ignores the result.
         return publish()

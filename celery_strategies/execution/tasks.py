@@ -19,6 +19,7 @@ from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
 
 from celery_strategies import features
+from celery_strategies.broker.models import CancelReason
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery
 
@@ -106,7 +107,10 @@ def _observe_replace(on_replace: Callable[..., object]) -> Callable[..., object]
 
     def replace_unless_cancelled(*args: object, **kwargs: object) -> object:
         job = get_current_delivery()
-        if isinstance(job, TaskDelivery) and job.check_cancelled(will_publish=True):
+        if (
+            isinstance(job, TaskDelivery)
+            and job.check_cancelled(will_publish=True) is CancelReason.CANCELLED
+        ):
             job.ends_as_cancelled = True
             raise Ignore("the job was cancelled")
         return on_replace(*args, **kwargs)

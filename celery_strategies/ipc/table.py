@@ -159,6 +159,8 @@ class SlotState(SharedStruct):
     soft_timeout_job: int
     #: The job to which the main process last sent SIGTERM.
     terminated_job: int
+    #: The last job that the main process has signalled, and reported as revoked.
+    revoked_job: int
     #: Whether the slot must stop after its current job.
     should_stop: bool
     #: The job that has started and not ended, or 0, and its description. See ``runs.py``.

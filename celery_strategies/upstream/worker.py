@@ -73,6 +73,12 @@ def is_termination_recorded(request: Request) -> bool:
     return request._already_revoked or request._already_cancelled
 
 
+def mark_as_terminated(request: Request) -> None:
+    """Leave a request as ``request.terminate()`` does, after another process has announced the termination."""
+    request.acknowledge()
+    request._already_revoked = True
+
+
 def announce_revoke_once(request: Request) -> None:
     """Make a request store and signal its revoke only once, even if two threads announce it.
 

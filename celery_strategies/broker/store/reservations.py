@@ -12,6 +12,7 @@ from typing import Any
 from celery_strategies.broker.models import (
     Admission,
     CancelledJob,
+    CancelReason,
     DeliveryTag,
     Disposal,
     Envelope,
@@ -343,9 +344,12 @@ class ReservationOperations(BaseStore):
             "confirm_report", job.reference, claim, disposal.value, history and history.encode()
         )
 
-    def check_cancelled(self, tag: DeliveryTag, *, will_publish: bool = False) -> bool:
-        """Return whether a running job is cancelled. If not, it *will_publish* its retry or its next steps, or not."""
-        return bool(self.run_script("check_cancelled", tag.encode(), int(will_publish)))
+    def check_cancelled(
+        self, tag: DeliveryTag, *, will_publish: bool = False
+    ) -> CancelReason | None:
+        """Return which call has marked a running job, if any. *will_publish* announces its retry or its next steps."""
+        reason = self.run_script("check_cancelled", tag.encode(), int(will_publish))
+        return CancelReason(reason.decode()) if reason else None
 
     def get_reserved_message(self, tag: DeliveryTag) -> tuple[Envelope | None, bool]:
         """Return a reserved message (None if the reservation has ended), and whether it was acked early.

@@ -21,7 +21,7 @@ from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.utils.log import get_logger
 from greenlet import GreenletExit, greenlet
 
-from celery_strategies.broker.models import Reservation
+from celery_strategies.broker.models import CancelReason, Reservation
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import coroutines
@@ -161,7 +161,7 @@ class AsyncDelivery(CancellableDelivery):
         """Publish in a thread, since an outage of Redis would otherwise block the event loop."""
         return publish_off_loop(self.request.app, partial(super().publish_retry, publish))
 
-    def check_cancelled(self, *, will_publish: bool = False) -> bool:
+    def check_cancelled(self, *, will_publish: bool = False) -> CancelReason | None:
         """Ask in a thread, for the same reason."""
         check = partial(super().check_cancelled, will_publish=will_publish)
         return call_off_loop(publisher_threads, check)

@@ -59,8 +59,6 @@ class Child:
         self.job_id = 0
         #: The last signal that was sent to end a job, by job.
         self.sent_signal: dict[int, int] = {}
-        #: The last job that a revoke has terminated.
-        self.revoked_job_id: int | None = None
         #: The hard time limit that the child's last job has exceeded, in seconds.
         self.exceeded_time_limit: float | None = None
         #: Whether the child's exit was reported to its job's request, and what that raised.

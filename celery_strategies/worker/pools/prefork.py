@@ -28,6 +28,7 @@ from kombu.asynchronous import Hub
 from celery_strategies import features
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import (
+    CancelReason,
     DeliveryTag,
     EarlierRuns,
     FailureCause,
@@ -48,6 +49,7 @@ from celery_strategies.execution.requests import DetachedJob
 from celery_strategies.ipc.table import Phase
 from celery_strategies.publishing.workflows import inherit_workflow
 from celery_strategies.system import create_anonymous_file
+from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.pools.base import SlotPool, is_revoking
 from celery_strategies.worker.pools.child import Child
 from celery_strategies.worker.pools.process_slot import ChildConfig, SlotWorker
@@ -193,7 +195,12 @@ class ProcessPool(SlotPool[Child]):
         super().sync_worker_state()
         jobs = filter(None, map(self.get_running_job, list(self.slots.values())))
         running = [job.request for job in jobs]
-        active = {request.id: request for request in running}
+        # Celery forgets a terminated job's id, so that a second revoke cannot interrupt the job's cleanup.
+        active = {
+            request.id: request
+            for request in running
+            if not upstream.is_termination_recorded(request)
+        }
         # Nothing is cleared, because in a warm shutdown another thread may be looking for a job to terminate.
         worker_state.requests.update(active)
         for task_id in worker_state.requests.keys() - active.keys():
@@ -218,7 +225,7 @@ class ProcessPool(SlotPool[Child]):
         for child in list(self.slots.values()):
             if child.process.pid == pid:
                 if is_revoking.get():
-                    child.revoked_job_id = child.job_id
+                    child.state.revoked_job = child.job_id
                 child.signal_job(child.job_id, signal or TERM_SIGNAL)
 
     # Exited children
@@ -291,7 +298,7 @@ class ProcessPool(SlotPool[Child]):
         if time.monotonic() < self.table.worker.heartbeat_at + self.settings.short_lease / 2:
             with suppress(*REDIS_ERRORS):
                 tag = DeliveryTag(self.context.worker_id, child.index, child.job_id)
-                return self.context.store.check_cancelled(tag)
+                return self.context.store.check_cancelled(tag) is CancelReason.CANCELLED
         return False
 
     def _read_properties(self, child: Child, request: Request) -> dict[str, object]:
@@ -360,7 +367,7 @@ class ProcessPool(SlotPool[Child]):
         """Return whether a cold shutdown has ended a child's job, for which Celery records no failure."""
         was_signalled = child.job_id in child.sent_signal and child.exceeded_time_limit is None
         is_cold = was_signalled or worker_state.should_terminate
-        is_revoked = child.revoked_job_id == child.job_id or request.id in worker_state.revoked
+        is_revoked = child.state.revoked_job == child.job_id or request.id in worker_state.revoked
         return bool(self.table.worker.stopping and is_cold and not is_revoked)
 
     def on_terminate(self) -> None:

@@ -39,6 +39,7 @@ from celery_strategies.ipc.shared import WorkerConfig
 from celery_strategies.settings import load_settings
 from celery_strategies.strategies import CustomStrategy, Strategy
 from celery_strategies.upstream import patches
+from celery_strategies.upstream import worker as upstream
 
 logger = get_logger(__name__)
 
@@ -88,6 +89,9 @@ class ProcessDelivery(TaskDelivery):
             return trace()
         finally:
             self.is_tracing = False
+            # The job has survived its termination. In a stock worker, one request sees both that and the job's end.
+            if self.slot.state.revoked_job == self.slot.state.job:
+                upstream.mark_as_terminated(self.request)
 
 
 class ProcessConsumer(TaskConsumer):
@@ -142,9 +146,7 @@ class ProcessConsumer(TaskConsumer):
         if state.soft_deadline <= time.monotonic():
             delivery.has_soft_timed_out = True
             delivery.request.on_timeout(True, delivery.time_limits.soft)
-        elif delivery.is_tracing:
-            delivery.is_interrupted_by_revoke = True
-        else:
+        elif not delivery.is_tracing:
             return
         if not defer(SoftTimeLimitExceeded):
             raise SoftTimeLimitExceeded

@@ -98,7 +98,7 @@ class Comparison(NamedTuple):
     ours: Side
 
     def run(self, programs: Sequence[Program]) -> list[Finding | None]:
-        """Return a finding for each program that differs, and None for the others. Our worker gets no second attempt."""
+        """Return a finding for each program that differs, and else None. Our worker gets no second attempt."""
         with ThreadPoolExecutor() as executor:
             stock, ours = executor.map(lambda side: side.run(programs), (self.stock, self.ours))
         return list(map(self._judge, programs, stock, ours))

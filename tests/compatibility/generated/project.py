@@ -123,15 +123,16 @@ ERRORS = {
     "autoretry": ZeroDivisionError,
     "ignore": Ignore,
     "reject": Reject,
-    "requeue": lambda: Reject(requeue=True),
 }
 
 
 def end(task: Task, ending: str) -> Any:
     if ending in ERRORS:
-        raise ERRORS[ending]()
+        raise ERRORS[ending]
     part = follow.si().set(task_id=f"{task.request.id}.part")
     match ending:
+        case "requeue":
+            raise Reject(requeue=True)
         case "return an unserializable value":
             return object()
         case "retry" | "retry too often":

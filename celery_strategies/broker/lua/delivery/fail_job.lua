@@ -17,7 +17,8 @@ if not reservation then
   return 0
 end
 local may_keep = ARGV[9] ~= '0'
-local is_kept = may_keep or reservation.cancelled or subqueues.stops_at_failure(reservation)
+local is_cancelled = reservation.cancelled == models.CancelReason.CANCELLED
+local is_kept = may_keep or is_cancelled or subqueues.stops_at_failure(reservation)
 local job = is_kept and reservations.get_job(reservation)
 if job then
   local failure = { reason = reason, cause = ARGV[4], started = started, error = ARGV[6], traceback = ARGV[7] }

@@ -106,7 +106,7 @@ local function reserve_next(fetch)
   reservation.job = job.ref
   job.state = models.RecordState.RUNNING
   job.tag = reservation.tag
-  reservation.cancelled = job.cancelled and true
+  reservation.cancelled = job.cancelled
   local record = jobs.save(job)
   hooks.notify('on_reserved', job, reservation)
   local turn_field, turn = strategies.record_start(fetch, position, reservation)

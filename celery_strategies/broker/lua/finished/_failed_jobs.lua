@@ -86,9 +86,9 @@ end
 
 -- Keep a reserved job as failed, and count the failure, by default without a run time. Unless the
 -- cause is 'reported', the job waits for a slot to take Celery's failure path: see claim_report.lua. The caller must
--- still release the reservation. A job that was cancelled ends as such instead.
+-- still release the reservation. A job that was cancelled, or revoked before its start, ends as cancelled instead.
 function failed_jobs.add(reservation, job, failure, stats_entry)
-  if job.cancelled then
+  if job.cancelled == models.CancelReason.CANCELLED or (job.cancelled and not failure.started) then
     if failure.started then
       runs.add(job, models.RunOutcome.CANCELLED)
     end

@@ -23,7 +23,7 @@
 --   waits          see _permits.lua
 --   charged_at     when the job has last used a turn to keep its slot (ms); see _preemption.lua
 --   suspect, isolated   see admit_suspect.lua
---   cancelled      true if the record is, so that ending a reservation need not read that
+--   cancelled      as in the record, so that ending a reservation need not read that
 --   has_successor  see check_cancelled.lua
 -- Until the job is acked early, the worker's hash also has a field that is named by the delivery tag.
 local hooks = require('hooks')
@@ -114,7 +114,7 @@ function reservations.end_job(reservation, stats_entry, history_settings, discar
   if stats_entry and stats_entry:find('^%d+ succeeded:') then
     state = models.RecordState.SUCCEEDED
     superseded.mark_earlier(reservation)
-  elseif reservation.cancelled and not reservation.has_successor then
+  elseif reservation.cancelled and (stats_entry or '') == '' then -- With an entry, it has ended in its own way.
     state = models.RecordState.CANCELLED
   end
   local is_kept = state and history_settings and history_settings ~= ''

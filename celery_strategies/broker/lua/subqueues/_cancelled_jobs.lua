@@ -1,7 +1,9 @@
 -- Cancelled jobs. Whoever cancels a job, and wherever it is, it ends in add().
 --
--- A waiting job ends at once. A running job is only marked. Its slot usually sees the mark and tells Celery itself. If
--- the job is put back or fails instead, settlement.release() or failed_jobs.add() ends it.
+-- A waiting job ends at once. A running job is only marked, with a CancelReason. With either reason, it stops at a
+-- checkpoint and never starts again: if it is put back, settlement.release() ends it. That is all for REVOKED, since
+-- Celery's revoke() leaves a running job alone. With CANCELLED, the job cannot fail either. Its slot usually sees the
+-- mark and tells Celery itself, and otherwise failed_jobs.add() ends the job.
 --
 -- The record of a cancelled job stays until Celery has been told: see claim_report.lua. Nothing counts or lists it
 -- until then. Afterwards it may join the history.
@@ -36,7 +38,7 @@ function cancelled_jobs.mark_running(job, reason)
   hooks.notify('on_cancelled', job)
   local reservation = reservations.find(job.tag)
   if reservation then
-    reservation.cancelled = true
+    reservation.cancelled = reason
     reservations.save(reservation)
   end
   return reservation

@@ -1,4 +1,5 @@
--- Cancel the jobs that have some task ids now, and remember the ids for those out of reach: see _revokes.lua.
+-- End the waiting jobs that have some task ids now, and keep the others from starting again. Remember the ids for the
+-- jobs out of reach: see _revokes.lua.
 -- ARGV: prefix, the caller's time (Unix seconds), the most ids to keep, the queues whose lists to search (JSON: the
 --   priorities of each as digits, by its name), task id, ...
 -- Returns: nil

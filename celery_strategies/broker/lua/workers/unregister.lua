@@ -122,7 +122,7 @@ local function settle(reservation, job, stage)
       local details = { reason = reason, cause = models.FailureCause.WORKER_LOST, started = true }
       details.is_lost = only_if_stale or nil
       failed_jobs.add(reservation, job, details)
-      failed = failed + (job.cancelled and 0 or 1)
+      failed = failed + (job.failure and 1 or 0)
     else
       if stage == models.JobStage.STARTED then
         local outcome = crashed and models.RunOutcome.CRASHED or models.RunOutcome.REQUEUED
