@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from celery import Celery, signals, states
+from celery import Celery, Task, signals, states
 from celery.app.task import Context
 from celery.backends.redis import RedisBackend
 from celery.events.dispatcher import EventDispatcher
 from celery.exceptions import ChordError, TaskRevokedError
+from celery.utils.log import get_logger
 
 from celery_strategies.broker.models import CancelledJob, CancelReason, Disposal, PendingReport
 from celery_strategies.execution.failures import read_request, report_failure
 from celery_strategies.upstream.app import stores_results
+
+logger = get_logger(__name__)
 
 
 def find_steps(*signatures: object) -> Iterator[dict[str, Any]]:
@@ -72,6 +75,19 @@ def end_workflow_after_success(backend: Any, request: Any) -> None:
         end_later_steps(backend, Context(callbacks=[request.chord]))
 
 
+def call_after_return(task: Task, request: Any) -> None:
+    """Let a task clean up after a run that a cancel has ended. Celery skips the handler for a revoked job."""
+    error = TaskRevokedError(CancelReason.CANCELLED.value)
+    handler: Any = task.after_return  # The stub lacks the None that Celery passes as einfo.
+    task.request_stack.push(request)
+    try:
+        handler(states.REVOKED, error, request.id, request.args, request.kwargs, None)
+    except Exception:  # The job is cancelled all the same.
+        logger.exception("The after_return of task %s[%s] has raised", task.name, request.id)
+    finally:
+        task.request_stack.pop()
+
+
 def store_cancellation(app: Celery, job: CancelledJob, request: Any) -> None:
     """Store the states of a cancelled job and of its workflow."""
     backend = get_backend(app, request)
@@ -122,6 +138,9 @@ def report_cancellation(
     is_outdated = stores_results(backend) and backend.get_state(str(request.id)) == states.SUCCESS
     if has_workflow or not is_outdated:
         store_cancellation(app, job, request)
+    needs_cleanup = job.was_running and job.reason is CancelReason.CANCELLED and not job.has_failed
+    if needs_cleanup and request.task in app.tasks:
+        call_after_return(app.tasks[request.task], request)
     announce_cancellation(app, request, dispatcher)
 
 

@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -48,6 +48,7 @@ from celery_strategies.consumer.outcomes import (
 from celery_strategies.errors import truncate_line
 from celery_strategies.execution.backoff import Backoff, get_max_backoff
 from celery_strategies.execution.cancellation import (
+    call_after_return,
     detach_workflow,
     end_later_steps,
     end_workflow_after_success,
@@ -65,11 +66,10 @@ from celery_strategies.execution.failures import (
     is_expected,
     record_events,
     should_keep_failed,
-    unwrap_exception,
 )
 from celery_strategies.execution.hooks import RunHooks
-from celery_strategies.execution.hooks import TraceResult as TraceResult
 from celery_strategies.execution.shield import shielded
+from celery_strategies.execution.states import CancelState, Progress, TraceResult
 from celery_strategies.ipc.table import Phase
 from celery_strategies.upstream import worker as upstream
 
@@ -92,53 +92,54 @@ class TimeLimits(NamedTuple):
 class TaskDelivery(Delivery):
     """One attempt at a Celery job. Each pool has a subclass, or uses this class to run the job in the slot itself."""
 
+    progress = Progress.NOT_STARTED
+    cancel_state = CancelState.NONE
+
+    # Set before the job starts
+
     #: Set when Celery submits the job to its pool.
     request: Request
     time_limits: TimeLimits
-    #: The seconds after which the slot's hard deadline ends the job: its hard time limit, or ``checkpoint_timeout``.
-    time_limit: float | None = None
     #: The Unix time in seconds before which the job must not start, if any. Set by admission.
     eta: float | None = None
     #: The limits that the task declares for this job. Set by admission.
     limits: Sequence[TaskLimit] = ()
-    #: The ``real_costs`` that Redis has confirmed.
-    sent_costs: dict[str, float] | None = None
     #: The locks that it has acquired, and whether it has kept all of them since its last run. Set by admission.
     locks: Sequence[TaskLimit] = ()
     has_kept_locks = False
     #: More limits that the job must acquire, and what is called with its request in place of the run. Set by features.
     extra_limits: Sequence[TaskLimit] = ()
     run_instead: Callable[[Request], None] | None = None
+    #: Whether this delivery continues an earlier one. The job has then started in time, and has paid its rates.
+    resumes = False
+    #: The ``expires`` of such a job, which its request does not have.
+    expires: str | None = None
+
+    # Set while the job runs
+
     #: A job that uses checkpoints has its checkpointer here.
     hooks = RunHooks()
-    #: Whether the tracer has called the task's function, and whether that call is still without an outcome.
-    has_called_function = is_in_function = False
+    #: The ``real_costs`` that Redis has confirmed.
+    sent_costs: dict[str, float] | None = None
+    #: The seconds after which the slot's hard deadline ends the job: its hard time limit, or ``checkpoint_timeout``.
+    time_limit: float | None = None
+    #: When the hard time limit ends the job, in ``time.monotonic()`` seconds.
+    _hard_deadline = math.inf
     #: Whether the job has met its hard time limit. If Redis then refuses the failure, a slot reports it later.
     has_timed_out = False
-    #: Whether the job has published a retry.
+    #: Whether the job has called ``retry()``. With ``throw=False``, the tracer's result does not show that.
     has_retried = False
-    #: Whether the job may publish its retry, its replacement or its next steps. A cancel then concerns those.
-    may_publish = False
-    #: Whether the job is cancelled, and ends that way because it has not succeeded.
-    ends_as_cancelled = False
-    #: Whether a revoke has kept the job's retry from being published.
-    is_retry_revoked = False
-    #: The ids in the job's workflow. Set when its function has returned.
+
+    # Set when the task's function has ended
+
+    #: The ids in the job's workflow.
     step_ids: Collection[str] = ()
-    #: The request with the workflow that the job must not continue.
+    #: With ``NEXT_STEPS_CANCELLED``, the request that still has those steps.
     _detached_workflow: Context | None = None
     #: The exception that the task has raised. Celery reports another if this one cannot be pickled.
     raised: BaseException | None = None
     #: The exception that Celery has reported, which may also be a ``Retry``, ``Reject`` or ``Ignore``.
     _reported: BaseException | None = None
-    #: Whether this delivery continues an earlier one. The job has then started in time, and has paid its rates.
-    resumes = False
-    #: The ``expires`` of such a job, which its request does not have.
-    expires: str | None = None
-    #: When the hard time limit ends the job, in ``time.monotonic()`` seconds.
-    _hard_deadline = math.inf
-    #: Whether the task has stopped running.
-    has_ended = False
 
     def open(self) -> Outcome | None:
         """Also let the features read the message."""
@@ -166,6 +167,16 @@ class TaskDelivery(Delivery):
         """Whether the job is this worker's copy of a broadcast job."""
         return is_broadcast_queue(self.reservation.queue)
 
+    @property
+    def is_terminated(self) -> bool:
+        """Whether a remote control command has tried to end the job by force, which only some pools can do."""
+        return False
+
+    @property
+    def has_unsent_costs(self) -> bool:
+        """Whether the task has settled a cost that Redis has not confirmed."""
+        return bool(self.limits and self.real_costs) and self.real_costs != self.sent_costs
+
     # Running the job
 
     def run(self, trace: Trace, flush_events: Callable[[], None]) -> None:
@@ -181,24 +192,16 @@ class TaskDelivery(Delivery):
         """Run a job that has started, and find its outcome."""
         try:
             try:
+                self.progress = Progress.BEFORE_FUNCTION
                 result = self.execute(partial(call_as_current, self, trace))
             finally:
-                self.has_ended = True
+                self.progress = Progress.ENDED
                 self.hooks.on_end()
                 self.slot.state.soft_deadline = self.slot.state.hard_deadline = math.inf
         except BaseException as error:
             self._report_escaped(error)
         else:
-            if self._detached_workflow:
-                end_workflow_after_success(self.request.task.backend, self._detached_workflow)
-            if result and self.ends_as_cancelled:
-                self._reported = unwrap_exception(result[1]) if result[0] else None
-                task_ready(self.request)
-                self.report_cancellation()
-            elif not (result and self.hooks.report(result)):
-                self._report_result(result)
-            if self.is_retry_revoked:
-                self._report_revoked_retry()
+            self._report_end(result)
 
     def _start(self) -> Outcome | None:
         """Ack the job unless it has ``acks_late``, and mark it as running. Return an outcome if it must not start."""
@@ -254,7 +257,8 @@ class TaskDelivery(Delivery):
         """
         state = self.slot.state
         now = time.monotonic()
-        if not (self.is_in_function or self.has_soft_timed_out or self.has_timed_out):
+        is_in_function = self.progress is Progress.IN_FUNCTION
+        if not (is_in_function or self.has_soft_timed_out or self.has_timed_out):
             self._hard_deadline += seconds
             state.hard_deadline += seconds
             state.soft_deadline += seconds
@@ -271,18 +275,27 @@ class TaskDelivery(Delivery):
         """Call the tracer in the way of this pool. None means that the job was ended, and its request notified."""
         return trace()
 
-    def publish_retry(self, publish: Callable[[], object]) -> object:
-        """Call a blocking function that publishes the job's retry, unless the job is cancelled or revoked."""
-        result = None
-        match self.check_cancelled(will_publish=True):
-            case CancelReason.CANCELLED:
-                self.ends_as_cancelled = True
-            case CancelReason.REVOKED:
-                self.is_retry_revoked = True
-            case None:
-                result = publish()
-        self.has_retried = True  # With retry(throw=False), the tracer's result does not show it.
-        return result
+    def on_call(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
+        """Handle the tracer's call of the task's function."""
+        self.hooks.on_call(args, kwargs)
+        self.progress = Progress.IN_FUNCTION
+
+    def on_return(self, error: BaseException | None) -> None:
+        """Handle the end of the task's function.
+
+        Raises:
+            Ignore: The job is cancelled and has not succeeded. The tracer then stores nothing, and calls no errback.
+        """
+        if self.progress is Progress.IN_FUNCTION:
+            self.progress = Progress.AFTER_FUNCTION
+        try:
+            self.hooks.on_return(error)
+            self._apply_cancel(error)
+        finally:
+            if self.cancel_state is CancelState.JOB_CANCELLED:
+                call_after_return(self.request.task, self.request.task.request)
+
+    # Cancelling
 
     @shielded
     def check_cancelled(self, *, will_publish: bool = False) -> CancelReason | None:
@@ -291,35 +304,58 @@ class TaskDelivery(Delivery):
         Args:
             will_publish: Whether the job is about to publish its retry, its replacement or its next steps.
         """
-        reason = None
         with suppress(*REDIS_ERRORS), self.blocking_stores.acquire() as store:
             check = partial(store.check_cancelled, self.reservation.tag, will_publish=will_publish)
             was_open = store.connection.is_open()
             try:
-                reason = check()
+                return check()
             except ConnectionLost:
                 # A hosted Redis closes a connection that is idle during a long job.
                 if was_open:
-                    reason = check()
-        self.may_publish |= will_publish and reason is not CancelReason.CANCELLED
-        return reason
+                    return check()
+        return None
 
-    def on_return(self, error: BaseException | None) -> None:
-        """Handle the end of the task's function. Redis is asked only if a cancel would change what happens next.
+    def publish_retry(self, publish: Callable[[], object]) -> object:
+        """Call a blocking function that publishes the job's retry, unless the job is cancelled or revoked."""
+        result = None
+        match self.check_cancelled(will_publish=True):
+            case CancelReason.CANCELLED:
+                self.cancel_state = CancelState.JOB_CANCELLED
+            case CancelReason.REVOKED:
+                self.cancel_state = CancelState.RETRY_REVOKED
+            case None:
+                self.cancel_state = CancelState.TOO_LATE
+                result = publish()
+        self.has_retried = True
+        return result
 
-        Raises:
-            Ignore: The job is cancelled and has not succeeded. The tracer then stores nothing, and calls no errback.
-        """
-        self.hooks.on_return(error)
-        if error is None and not self.ends_as_cancelled:
-            self._stop_workflow_if_cancelled()
-        elif isinstance(error, Exception) and not (self.may_publish or self.ends_as_cancelled):
-            self.ends_as_cancelled = self.check_cancelled() is CancelReason.CANCELLED
-        if self.ends_as_cancelled and isinstance(error, Exception | None):
-            if error is not None and not isinstance(error, TaskPredicate):
-                name = f"{self.request.type}[{self.request.id}]"
-                logger.warning("Task %s was cancelled, and has then raised %r", name, error)
+    def on_replace(self) -> None:
+        """Raise ``Ignore`` if the job is cancelled, so that its replacement is not published."""
+        if self.check_cancelled(will_publish=True) is CancelReason.CANCELLED:
+            self.cancel_state = CancelState.JOB_CANCELLED
             raise Ignore("the job was cancelled")
+        self.cancel_state = CancelState.TOO_LATE
+
+    def _apply_cancel(self, error: BaseException | None) -> None:
+        """Keep a cancelled job, whose function has just ended, from failing and from starting its next steps."""
+        if error is None and self.cancel_state is not CancelState.JOB_CANCELLED:
+            self._stop_workflow_if_cancelled()
+            return
+        # The pools end a job with SystemExit, GreenletExit or gevent's Timeout. Those must reach the pool.
+        is_exit = not isinstance(error, Exception | None)
+        if is_exit and not self.is_terminated:
+            return
+        if (
+            self.cancel_state is CancelState.NONE
+            and self.check_cancelled() is CancelReason.CANCELLED
+        ):
+            self.cancel_state = CancelState.JOB_CANCELLED
+        if is_exit or self.cancel_state is not CancelState.JOB_CANCELLED:
+            return
+        if error is not None and not isinstance(error, TaskPredicate):
+            name = f"{self.request.type}[{self.request.id}]"
+            logger.warning("Task %s was cancelled, and has then raised %r", name, error)
+        raise Ignore("the job was cancelled")
 
     def _stop_workflow_if_cancelled(self) -> None:
         """Keep a cancelled job that has succeeded from starting its next steps."""
@@ -328,10 +364,13 @@ class TaskDelivery(Delivery):
         if request is None or not (request.chain or request.callbacks or request.chord):
             return
         if self.check_cancelled(will_publish=True) is CancelReason.CANCELLED:
+            self.cancel_state = CancelState.NEXT_STEPS_CANCELLED
             self._detached_workflow = detach_workflow(request)
         else:
             steps = find_steps(request.chain, request.callbacks, request.chord)
             self.step_ids = {options["task_id"] for options in steps}
+
+    # Backing off
 
     def may_back_off(self) -> bool:
         """Return whether the job is unsettled, and has been backing off for less than its task's ``max_backoff``."""
@@ -347,19 +386,31 @@ class TaskDelivery(Delivery):
 
     # Finding the outcome. The request acks or rejects the message, and these methods add what Celery does not do.
 
-    def _report_result(self, result: TraceResult | None) -> None:
-        """Pass the tracer's result to the request, which calls ``on_failure`` or ``on_retry`` if necessary."""
+    def _report_end(self, result: TraceResult | None) -> None:
+        """Tell Celery how the job has ended. Without a result, the pool has done that already."""
+        if self.cancel_state is CancelState.NEXT_STEPS_CANCELLED:
+            end_workflow_after_success(self.request.task.backend, self._detached_workflow)
         if result is None:
             if self.has_retried:
                 self.preserve_retry_order()
             return
+        self._reported = result.error
+        if self.cancel_state is CancelState.JOB_CANCELLED:
+            task_ready(self.request)
+            self.report_cancellation()
+        elif not self.hooks.report(result):
+            self._report_result(result)
+        if self.cancel_state is CancelState.RETRY_REVOKED:
+            self._report_revoked_retry(result)
+
+    def _report_result(self, result: TraceResult) -> None:
+        """Pass the tracer's result to the request, which calls ``on_failure`` or ``on_retry`` if necessary."""
         request = self.request
-        (failed, value, _) = result
-        if not failed and not self.has_retried:
+        if not result.failed and not self.has_retried:
             request.on_success(result)
             self.count_as("succeeded", request.type)
             return
-        self._reported = error = unwrap_exception(value) if failed else None
+        error = result.error
         if isinstance(error, Backoff) and isinstance(error, Retry) and not self.has_retried:
             # First, because the request acks a retried job, which would lose it if reporting raised.
             self.count_as("backoff", request.type)
@@ -375,7 +426,7 @@ class TaskDelivery(Delivery):
             not upstream.REPORTS_REJECT or should_keep_failed(request.task, self.message)
         ):
             text = truncate_line(repr(reason))
-            traceback = describe_failure(value).traceback
+            traceback = describe_failure(result.value).traceback
             cause = FailureCause.REPORTED if upstream.REPORTS_REJECT else FailureCause.ERROR
             self.settle(Aborted(f"rejected: {text}", cause, traceback))
         elif is_retry or error is None or isinstance(error, Ignore):
@@ -383,7 +434,7 @@ class TaskDelivery(Delivery):
         elif is_expected(request.task, self.raised or error):
             self.count_as("expected", request.type)
         else:
-            self.record_failure(value)
+            self.record_failure(result.value)
 
     def report_cancellation(self, reason: CancelReason = CancelReason.CANCELLED) -> None:
         """Record the job as revoked, and also the later steps of its workflow."""
@@ -392,12 +443,11 @@ class TaskDelivery(Delivery):
         if not upstream.is_termination_recorded(request):
             upstream.discard(request, reason.value)
 
-    def _report_revoked_retry(self) -> None:
+    def _report_revoked_retry(self, result: TraceResult) -> None:
         """Do what a worker would do on receiving the retry. Only now can ``RETRY`` no longer overwrite ``REVOKED``."""
-        if isinstance(
-            self._reported, Retry
-        ):  # Otherwise the job's own end has decided about its workflow.
-            self.slot.state.stats_entry = b""
+        # After retry(throw=False), the job may instead have continued or failed its workflow.
+        if isinstance(result.error, Retry | Ignore):
+            self.slot.state.stats_entry = b""  # The job counts as cancelled, and not as retried.
             end_later_steps(self.request.task.backend, upstream.get_context(self.request))
         upstream.discard(self.request, CancelReason.REVOKED.value)
 
@@ -476,7 +526,7 @@ class TaskDelivery(Delivery):
 
     def settle(self, outcome: Outcome) -> None:
         """First send the costs that Redis lacks, and call the hooks."""
-        if self.limits and self.outcome is None and self.real_costs not in ({}, self.sent_costs):
+        if self.outcome is None and self.has_unsent_costs:
             tag = self.reservation.tag
             costs = self.real_costs.copy()
             self.slot.call_with_retry(

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
 
 from celery_strategies.consumer.outcomes import Outcome
-
-#: What Celery's tracer returns: whether the task failed, its result or ``ExceptionInfo``, and the run time.
-TraceResult: TypeAlias = tuple[int, Any, float]
+from celery_strategies.execution.states import TraceResult
 
 
 class RunHooks:

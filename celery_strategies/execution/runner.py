@@ -63,15 +63,11 @@ from celery_strategies.execution.admission import (
     admit,
 )
 from celery_strategies.execution.cancellation import report_job
-from celery_strategies.execution.delivery import (
-    TaskDelivery,
-    TimeLimits,
-    TraceResult,
-    held_delivery,
-)
+from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, held_delivery
 from celery_strategies.execution.events import SlotEventDispatcher
 from celery_strategies.execution.forks import reset_signals_in_forks
 from celery_strategies.execution.requests import clear_expiry, get_task_fields, verify_body
+from celery_strategies.execution.states import TraceResult
 from celery_strategies.execution.tasks import has_custom_strategy, observe_task
 from celery_strategies.ipc.control_log import (
     ControlCommand,
@@ -404,7 +400,7 @@ class TaskRunner(Consumer):
 
     def apply_async(
         self,
-        target: Callable[..., TraceResult],
+        target: Callable[..., tuple[int, Any, float]],
         args: Sequence[object],
         accept_callback: MethodType,
         soft_timeout: float | None = None,
@@ -431,7 +427,7 @@ class TaskRunner(Consumer):
             delivery.run_instead(request)
         else:
             trace = partial(target, name, task_id, fields, body, content_type, encoding)
-            delivery.run(trace, self.flush_events)
+            delivery.run(lambda: TraceResult(*trace()), self.flush_events)
 
 
 def get_required_header(settings: Settings) -> str | None:

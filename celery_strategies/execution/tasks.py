@@ -14,14 +14,13 @@ from inspect import unwrap
 from typing import Any
 
 from celery import Task
-from celery.exceptions import Ignore
 from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
 
 from celery_strategies import features
-from celery_strategies.broker.models import CancelReason
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery
+from celery_strategies.execution.states import Progress
 
 _retry_cause: ContextVar[BaseException | None] = ContextVar("retry_cause", default=None)
 
@@ -60,21 +59,17 @@ def _observe_function(function: Callable[..., object], task_class: type) -> Call
         job = get_current_delivery()
         if (
             not isinstance(job, TaskDelivery)
-            or job.has_called_function
+            or job.progress is not Progress.BEFORE_FUNCTION
             or job.request.task.__class__ is not task_class
         ):
             return function(*args, **kwargs)
-        job.has_called_function = True
-        job.hooks.on_call(args, kwargs)
         try:
-            job.is_in_function = True
+            job.on_call(args, kwargs)
             result = function(*args, **kwargs)
         except BaseException as error:
-            job.is_in_function = False
             job.on_return(error)
             _hide_frame(error)
             raise
-        job.is_in_function = False
         job.on_return(None)
         return result
 
@@ -107,12 +102,8 @@ def _observe_replace(on_replace: Callable[..., object]) -> Callable[..., object]
 
     def replace_unless_cancelled(*args: object, **kwargs: object) -> object:
         job = get_current_delivery()
-        if (
-            isinstance(job, TaskDelivery)
-            and job.check_cancelled(will_publish=True) is CancelReason.CANCELLED
-        ):
-            job.ends_as_cancelled = True
-            raise Ignore("the job was cancelled")
+        if isinstance(job, TaskDelivery):
+            job.on_replace()
         return on_replace(*args, **kwargs)
 
     return replace_unless_cancelled

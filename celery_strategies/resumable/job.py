@@ -34,10 +34,11 @@ from celery_strategies.errors import CheckpointError, JobCancelled, JobInterrupt
 from celery_strategies.execution import coroutines
 from celery_strategies.execution.coroutines import DONE, Reply
 from celery_strategies.execution.current import get_current_delivery
-from celery_strategies.execution.delivery import TaskDelivery, TraceResult
-from celery_strategies.execution.failures import drop_tracebacks, unwrap_exception
+from celery_strategies.execution.delivery import TaskDelivery
+from celery_strategies.execution.failures import drop_tracebacks
 from celery_strategies.execution.hooks import RunHooks
 from celery_strategies.execution.shield import shielded
+from celery_strategies.execution.states import CancelState, Progress, TraceResult
 from celery_strategies.execution.tasks import wrap_once
 from celery_strategies.ipc.table import Phase
 from celery_strategies.resumable.checkpointer import NO_STATE, Checkpointer, Loop
@@ -257,7 +258,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
         if (
             (verdict := self._get_stop_verdict(can_resume))
             # The other threads and coroutines of an interrupted job must stop at their next checkpoints.
-            and (self._delivery.is_in_function or self.interrupted_by)
+            and (self._delivery.progress is Progress.IN_FUNCTION or self.interrupted_by)
             and not is_ending()
         ):
             self.interrupted_by = verdict
@@ -303,9 +304,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
     def check_ending(self) -> None:
         """Fail a job that has stopped halfway, and now ends without going on. A guard against reruns does that."""
         job = self._delivery
-        if self.has_unread_state and not (
-            job.has_retried or job.ends_as_cancelled or self.interrupted_by
-        ):
+        is_cancelled = job.cancel_state is CancelState.JOB_CANCELLED
+        if self.has_unread_state and not (job.has_retried or is_cancelled or self.interrupted_by):
             raise CheckpointError(
                 f"Task {self._task_name} had stopped halfway, and has now returned without resuming or starting over, "
                 "so the rest of its work is not done. A guard against a second run must let the job's own id pass. "
@@ -314,8 +314,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
 
     def has_stopped(self, result: TraceResult) -> bool:
         """Return whether the tracer's result is that of a job which a checkpoint has stopped."""
-        failed, value, _ = result
-        return bool(self.interrupted_by and failed and isinstance(unwrap_exception(value), Ignore))
+        return bool(self.interrupted_by) and isinstance(result.error, Ignore)
 
     # The hooks
 
@@ -324,6 +323,9 @@ class JobCheckpointer(Checkpointer, RunHooks):
 
     def on_return(self, error: BaseException | None) -> None:
         """Show an interruption to the tracer as ``Ignore``. It then stores nothing, and monitors see no failure."""
+        if self.interrupted_by is Verdict.CANCEL and not self._delivery.has_retried:
+            logger.info("Task %s[%s] is cancelled at a checkpoint", self._task_name, self._task_id)
+            self._delivery.cancel_state = CancelState.JOB_CANCELLED
         # Also if the task has swallowed the exception, as gather(return_exceptions=True) does.
         if self.interrupted_by and (error is None or is_interruption(error)):
             drop_tracebacks(error)
@@ -342,7 +344,6 @@ class JobCheckpointer(Checkpointer, RunHooks):
             return False
         job = self._delivery
         name = f"{self._task_name}[{self._task_id}]"
-        drop_tracebacks(unwrap_exception(result[1]))
         task_ready(job.request)
         if job.has_retried:  # On its way out, the task has published a retry, which has the state.
             job.preserve_retry_order()
@@ -353,9 +354,6 @@ class JobCheckpointer(Checkpointer, RunHooks):
                 "Task %s stops at a checkpoint, because another worker has taken it over", name
             )
             job.settle(Lost())
-        elif self.interrupted_by is Verdict.CANCEL:
-            logger.info("Task %s is cancelled at a checkpoint", name)
-            job.report_cancellation()
         else:
             # If this process dies from now on, the job must resume. It may be back in its queue already.
             job.slot.set_phase(Phase.FETCHED)
@@ -413,7 +411,7 @@ def get_job_checkpointer(delivery: TaskDelivery) -> JobCheckpointer:
     if isinstance(delivery.hooks, JobCheckpointer):
         return delivery.hooks
     created = JobCheckpointer(delivery)
-    if delivery.has_ended:
+    if delivery.progress is Progress.ENDED:
         created.on_end()
     return vars(delivery).setdefault("hooks", created)
 

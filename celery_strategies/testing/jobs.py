@@ -15,8 +15,9 @@ from celery_strategies.broker.models import Reservation, decode_envelope
 from celery_strategies.consumer.outcomes import Aborted, Outcome
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.errors import StrategiesError
-from celery_strategies.execution.delivery import TaskDelivery, Trace, TraceResult
-from celery_strategies.execution.failures import is_expected, unwrap_exception
+from celery_strategies.execution.delivery import TaskDelivery, Trace
+from celery_strategies.execution.failures import is_expected
+from celery_strategies.execution.states import TraceResult
 from celery_strategies.ipc.table import Phase
 from celery_strategies.resumable.job import JobCheckpointer
 from celery_strategies.settings import Settings
@@ -154,8 +155,8 @@ class HeldDelivery(TaskDelivery):
             self.has_failed = True
             raise
         has_stopped = isinstance(self.hooks, JobCheckpointer) and self.hooks.has_stopped(result)
-        if result[0] and not has_stopped:
-            self.error = error = self.raised or unwrap_exception(result[1])
+        if result.error is not None and not has_stopped:
+            self.error = error = self.raised or result.error
             is_signal = isinstance(error, Retry | Ignore) or self.has_retried
             self.has_failed = not is_signal and not is_expected(self.request.task, error)
         return result

@@ -57,6 +57,8 @@ class CancelledJob(NamedTuple):
     reason: CancelReason
     #: Whether Celery has recorded a failure of the job, and has thereby ended its workflow.
     has_failed: bool
+    #: Whether the job has ended during a run, for example because its process has died.
+    was_running: bool
 
     @classmethod
     def from_record(cls, record: JobRecord) -> CancelledJob:
@@ -68,4 +70,5 @@ class CancelledJob(NamedTuple):
             message=record.render(),
             reason=CancelReason(record.fields["cancelled"]),
             has_failed="has_failed" in record.fields,
+            was_running="was_running" in record.fields,
         )

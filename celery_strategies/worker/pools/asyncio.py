@@ -26,8 +26,9 @@ from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import coroutines
 from celery_strategies.execution.current import current_delivery
-from celery_strategies.execution.delivery import Trace, TraceResult
+from celery_strategies.execution.delivery import Trace
 from celery_strategies.execution.runner import TaskConsumer
+from celery_strategies.execution.states import TraceResult
 from celery_strategies.worker.pools.greenlet_bridge import (
     AsyncStorePool,
     AsyncWakeupPipe,

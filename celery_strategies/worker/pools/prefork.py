@@ -38,6 +38,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.errors import truncate_line
+from celery_strategies.execution.cancellation import call_after_return
 from celery_strategies.execution.failures import (
     capture_exception,
     describe_failure,
@@ -276,6 +277,9 @@ class ProcessPool(SlotPool[Child]):
             # Until the main thread has announced a cancellation, Celery would take this for a revoke.
             if not self._was_ended_by_shutdown(child, request):
                 request.on_failure(capture_exception(Terminated(-signum)))
+                # A child that could handle the signal has cleaned up by itself.
+                if child.process.exitcode < 0 and self._is_cancelled_in_redis(child):
+                    call_after_return(request.task, upstream.get_context(request))
             return
         else:
             status = human_status(child.process.exitcode)

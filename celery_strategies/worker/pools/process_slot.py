@@ -31,10 +31,11 @@ from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import coroutines
-from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, Trace, TraceResult
+from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, Trace
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.runner import TaskConsumer, TaskRunner
 from celery_strategies.execution.shield import defer
+from celery_strategies.execution.states import Progress, TraceResult
 from celery_strategies.ipc.shared import WorkerConfig
 from celery_strategies.settings import load_settings
 from celery_strategies.strategies import CustomStrategy, Strategy
@@ -69,12 +70,13 @@ class ProcessDelivery(TaskDelivery):
         message_fd: See ``ChildConfig``.
     """
 
-    #: Whether Celery's tracer is running, which ``revoke(terminate=True, signal="SIGUSR1")`` may interrupt.
-    is_tracing = False
-
     def __init__(self, slot: Slot, reservation: Reservation, message_fd: int) -> None:
         super().__init__(slot, reservation)
         self._message_fd = message_fd
+
+    @property
+    def is_terminated(self) -> bool:
+        return self.slot.state.revoked_job == self.slot.state.job
 
     def run(self, trace: Trace, flush_events: Callable[[], None]) -> None:
         """Run the job. The main process supervises it from a copy of its message, and so needs no Redis for that."""
@@ -85,12 +87,10 @@ class ProcessDelivery(TaskDelivery):
     def execute(self, trace: Trace) -> TraceResult:
         """Call the tracer."""
         try:
-            self.is_tracing = True
             return trace()
         finally:
-            self.is_tracing = False
-            # The job has survived its termination. In a stock worker, one request sees both that and the job's end.
-            if self.slot.state.revoked_job == self.slot.state.job:
+            # A task may survive the signal. In a stock worker, one request sees both that and the job's end.
+            if self.is_terminated:
                 upstream.mark_as_terminated(self.request)
 
 
@@ -146,7 +146,7 @@ class ProcessConsumer(TaskConsumer):
         if state.soft_deadline <= time.monotonic():
             delivery.has_soft_timed_out = True
             delivery.request.on_timeout(True, delivery.time_limits.soft)
-        elif not delivery.is_tracing:
+        elif delivery.progress in (Progress.NOT_STARTED, Progress.ENDED):
             return
         if not defer(SoftTimeLimitExceeded):
             raise SoftTimeLimitExceeded

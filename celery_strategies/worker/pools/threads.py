@@ -53,6 +53,10 @@ class CancellableDelivery(TaskDelivery):
         """A number that identifies this job, so that terminating it cannot hit the slot's next one."""
         return id(self.request)
 
+    @property
+    def is_terminated(self) -> bool:
+        return self.cancelled_by == "revoke"
+
     @abstractmethod
     def cancel(self) -> None:
         """Interrupt the job, whose ``cancelled_by`` is set."""

@@ -61,6 +61,7 @@ function settlement.release(reservation, started)
   end
   local job = reservation.cancelled and jobs.get(reservation.job)
   if job and job.cancelled and jobs.is_waiting(job) then
+    job.was_running = started or nil
     require('cancelled_jobs').end_waiting(job)
   end
 end

@@ -91,6 +91,7 @@ function failed_jobs.add(reservation, job, failure, stats_entry)
   if job.cancelled == models.CancelReason.CANCELLED or (job.cancelled and not failure.started) then
     if failure.started then
       runs.add(job, models.RunOutcome.CANCELLED)
+      job.was_running = true
     end
     job.has_failed = failure.cause == models.FailureCause.REPORTED or nil
     return cancelled_jobs.add(job)
