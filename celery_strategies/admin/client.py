@@ -649,7 +649,7 @@ class Client:
 
         A waiting job is removed, and `task_revoked` is sent here. A running job stops at its next `checkpoint()`, and
         runs to its end if it has none. It then counts as succeeded if it returns, and otherwise as cancelled. Either
-        way, it does not retry, and the later steps of its workflow do not run.
+        way, its `after_return` is called, it does not retry, and the later steps of its workflow do not run.
 
         Unlike Celery's `revoke`, this needs neither a worker nor remote control, and affects only the selected jobs.
         You can publish another job with the same id at once.

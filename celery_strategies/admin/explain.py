@@ -29,7 +29,7 @@ from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job
 from celery_strategies.admin.snapshot import FINISHED_STATES, JobState, Queue, Snapshot
 from celery_strategies.broker.constants import LOCK_TTL_MS, MIN_RUNNING_FOR_EXEMPTION
-from celery_strategies.broker.models import DeliveryTag, LimitId
+from celery_strategies.broker.models import CancelReason, DeliveryTag, LimitId
 from celery_strategies.broker.models.messages import parse_time
 from celery_strategies.broker.operations.queries import JobList, get_demand, get_exempt_tag
 from celery_strategies.broker.operations.workers import RegisteredWorker, RunningJob
@@ -186,8 +186,17 @@ def _describe_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> str:
     if job.state is JobState.RUNNING:
         record = job.stored.record
         description = _describe_reservation(store, snapshot, record.tag if record else None)
-        if job.is_revoked:
-            description += ". It is revoked, and stops at its next checkpoint, if it has one"
+        reason = record and record.fields.get("cancelled")
+        if reason == CancelReason.CANCELLED.value:
+            description += (
+                ". It is cancelled, and stops at its next checkpoint, if it has one. "
+                "It will not retry, and its next steps will not start"
+            )
+        elif job.is_revoked:
+            description += (
+                ". It is revoked, and stops at its next checkpoint, if it has one. "
+                "Otherwise it ends as usual and its next steps start, but it will not retry"
+            )
         return description
     if job.is_revoked or job.has_expired(max(snapshot.now, job.eta or 0)):
         cause = "is revoked" if job.is_revoked else "has expired"

@@ -96,7 +96,7 @@ class Job:
         finished_at: When the job has ended, by the Redis clock.
         failure: Set for a failed job.
         cancelled_by: The user who has cancelled the job, as in the audit log, or `"revoke()"`.
-        is_revoked: Whether the job is cancelled or revoked, but still there: it runs, had failed before, or no worker
+        is_revoked: Whether the job is cancelled or revoked, but still there: it runs, has failed, or no worker
             has seen it yet. It will not start again.
         is_superseded: Whether the job has failed, and a later one with the same id, task and tenant has succeeded.
         unique_mode: `"start"`, `"end"` or `"debounce"` while the job holds a unique key, else None.

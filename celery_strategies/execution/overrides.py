@@ -26,7 +26,8 @@ from celery_strategies.upstream import worker as upstream
 from celery_strategies.utils import override_item
 
 #: While the main process reports the death of a child: what the retry of ``retry_on_worker_lost`` would inherit.
-lost_job_properties = ContextVar[Mapping[str, object]](
+#: None if the job is revoked, so that its retry is not published.
+lost_job_properties = ContextVar[Mapping[str, object] | None](
     "lost_job_properties", default=MappingProxyType({})
 )
 
@@ -139,6 +140,8 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
                 if options.get("retries")
                 else _get_step_properties(options)
             )
+            if inherited is None:
+                return None
             return send_task(name, *args, **{**options, **inherited})
         options = _annotate_retry(delivery, name, options)
         # A position in one list means nothing in another.

@@ -8,7 +8,13 @@ from functools import partial
 from random import Random
 
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, DUE_AT_PROPERTY
-from celery_strategies.broker.models import Envelope, LimitId, QueueOptions, encode_properties
+from celery_strategies.broker.models import (
+    CancelReason,
+    Envelope,
+    LimitId,
+    QueueOptions,
+    encode_properties,
+)
 from celery_strategies.resumable.models import Checkpoint, Competition, Verdict
 from celery_strategies.resumable.store import save_checkpoint, yield_job
 from tests.broker.model import Job, State, scale_rule
@@ -135,7 +141,7 @@ class LongJobSimulation(Simulation):
         is_revoked_since_fetch = revoked_at_us > reservation.tag.fetched_at_us
         if delivery.was_taken_over:
             assert verdict is Verdict.REQUEUED, f"{job} was requeued, but got {verdict}"
-        elif job.is_cancelled if is_held else is_revoked_since_fetch:
+        elif job.cancel_reason if is_held else is_revoked_since_fetch:
             assert verdict is Verdict.CANCEL, f"{job} is revoked, but got {verdict}"
         elif is_held and job.has_checkpoint and is_restricted:
             assert (verdict, queue) == (Verdict.YIELD, None), f"{job} keeps its slot"
@@ -163,10 +169,10 @@ class LongJobSimulation(Simulation):
         self.model.revoked[task_id] = self.model.now
         self.log("revoke", jobs)
         for job in jobs:
-            self.note_cancel(job)
+            self.note_cancel(job, job.cancel_reason or CancelReason.REVOKED)
 
-    def note_cancel(self, job: Job) -> None:
-        job.is_cancelled = True
+    def note_cancel(self, job: Job, reason: CancelReason) -> None:
+        job.cancel_reason = reason
         self.model.free_key(job)
         if job.state in (State.QUEUED, State.SCHEDULED, State.OUTBOX):
             self.end_as_cancelled(job)

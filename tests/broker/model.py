@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Literal, NamedTuple
 
-from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit
+from celery_strategies.broker.models import CancelReason, LimitId, QueueOptions, TaskLimit
 from celery_strategies.deduplication.models import UniqueClaim
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
@@ -72,8 +72,8 @@ class Job:
     retried_in: str | None = None
     #: Whether the job has expired or is revoked.
     is_discarded: bool = False
-    #: Whether the job must not start again.
-    is_cancelled: bool = False
+    #: Set if the job must not start again.
+    cancel_reason: CancelReason | None = None
     #: The claim of a unique or debounced job.
     claim: UniqueClaim | None = None
     #: The header with the tenant's limit, and the time of publication.

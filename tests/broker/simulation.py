@@ -24,6 +24,7 @@ from celery_strategies.broker.constants import (
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     Admission,
+    CancelReason,
     DeliveryTag,
     JobStage,
     LimitId,
@@ -162,7 +163,7 @@ class Simulation:
 
     def publish(self, job: Job) -> None:
         job.saved_state, job.has_yielded = "", False
-        job.is_cancelled = False
+        job.cancel_reason = None
         message = json.loads(build_message(job.id, job.tenant_header, job.weight))
         message["headers"]["argsrepr"] = job.name
         message["headers"].update({"retries": int(job.is_retry), SEQUENCE_HEADER: job.retried_in})
@@ -338,11 +339,10 @@ class Simulation:
         """Check that a fetched job has its id, and that it is cancelled exactly if it should be."""
         headers = json.loads(reservation.message or b"")["headers"]
         assert headers["id"] == job.id, f"{job} has the id {headers['id']}"
-        assert reservation.is_cancelled == job.is_cancelled, f"{job} has {job.is_cancelled=}"
+        assert reservation.is_cancelled == bool(job.cancel_reason), f"{job}: {job.cancel_reason}"
 
     def end_as_cancelled(self, job: Job) -> None:
         job.state = State.CANCELLED
-        job.is_cancelled = True
         job.stops_sequence = False
         job.acquired = set()
         self.model.free_key(job)
@@ -351,7 +351,7 @@ class Simulation:
     def end_cancelled_jobs(self) -> None:
         """Note that the cancelled jobs which slots have put back have ended instead."""
         for job in self.model.select(State.QUEUED) + self.model.select(State.SCHEDULED):
-            if job.is_cancelled:
+            if job.cancel_reason:
                 self.end_as_cancelled(job)
 
     def add_to_history(self, job: Job, state: str = "succeeded") -> None:
@@ -471,7 +471,7 @@ class Simulation:
         job = delivery.job
         if not self._admit_suspect(worker, delivery):
             self.schedule(worker, slot, now + SUSPECT_DELAY_MS, keep_position=True)
-        elif job.is_discarded or job.is_cancelled:
+        elif job.is_discarded or job.cancel_reason:
             self.ack(worker, slot)
         elif job.eta > now:
             is_own_retry = job.is_retry and job.retried_in == delivery.reservation.sequence_id
@@ -638,8 +638,8 @@ class Simulation:
         job = self.model.jobs.pop(self._settle(worker, slot, call).name)
         if has_succeeded:
             self.add_to_history(job)
-        elif job.is_cancelled or not started:
-            self.add_to_history(job, "cancelled" if job.is_cancelled else "expired")
+        elif job.cancel_reason or not started:
+            self.add_to_history(job, "cancelled" if job.cancel_reason else "expired")
 
     def schedule(self, worker: Worker, slot: int, due_at: int, *, keep_position: bool) -> None:
         is_ordered = bool(worker.deliveries[slot].reservation.sequence_id)
@@ -677,9 +677,9 @@ class Simulation:
         job = delivery.job
         assert (
             self.store.check_cancelled(delivery.reservation.tag, will_publish=True)
-            == job.is_cancelled
+            is job.cancel_reason
         )
-        if job.is_cancelled:
+        if job.cancel_reason:
             self.ack(worker, slot)
             return
         retry = replace(job, name=f"{job.name}r", eta=eta, is_retry=True, crashes=0, acquired=set())
@@ -694,10 +694,11 @@ class Simulation:
     def fail_job(self, worker: Worker, slot: int) -> None:
         started = worker.deliveries[slot].started_at is not None
         call = partial(self.store.fail_job, reason="invalid", started=started)
-        self._fail(self._settle(worker, slot, call))
+        self._fail(self._settle(worker, slot, call), started=started)
 
-    def _fail(self, job: Job) -> None:
-        if job.is_cancelled:
+    def _fail(self, job: Job, *, started: bool = True) -> None:
+        """Keep a job as failed. A revoke prevents that only before the start."""
+        if job.cancel_reason is CancelReason.CANCELLED or (job.cancel_reason and not started):
             self.end_as_cancelled(job)
             return
         job.state, self.unreported[job.name] = State.FAILED, 0
@@ -908,7 +909,11 @@ class Simulation:
             del self.model.jobs[delivery.job.name]
         self.advance_clock(1)
         recovered = self.store.unregister(worker.id, only_if_stale=True)
-        lost = [each for each in detached if each not in late and not each.job.is_cancelled]
+        lost = [
+            each
+            for each in detached
+            if each not in late and each.job.cancel_reason is not CancelReason.CANCELLED
+        ]
         assert recovered == (0, len(lost)), "wrong report of lost jobs"
         for delivery in detached:
             if delivery not in late:

@@ -26,6 +26,7 @@ from celery_strategies.broker.functions import Functions
 from celery_strategies.broker.models import (
     CancelEffect,
     CancelledJob,
+    CancelReason,
     LimitId,
     QueueOptions,
     RecordState,
@@ -482,7 +483,7 @@ class RandomRun(LongJobSimulation):
             envelope["properties"].pop(CRASHES_PROPERTY, None)
             edit = Edit(stored, json.dumps(envelope).encode(), queue, job.priority)
             assert self.apply([edit, edit]) == [True, False]
-            job.is_cancelled = False
+            job.cancel_reason = None
             # The scripts may put a Celery retry at the front of its sequence.
             job.crashes, job.is_migrated = 0, job.is_retry
             self.unreported.pop(job.name, None)
@@ -600,7 +601,7 @@ class RandomRun(LongJobSimulation):
         call = partial(cancel_jobs, self.store, [Edit(self.locate(job))], claimed_until, "ann")
         self.sent_calls.append(call)
         [(effect, ended)] = call()
-        self.note_cancel(job)
+        self.note_cancel(job, CancelReason.CANCELLED)
         assert effect is (
             CancelEffect.ENDED if job.state is State.CANCELLED else CancelEffect.MARKED
         )
@@ -647,7 +648,7 @@ class RandomRun(LongJobSimulation):
         queue = self.draw_queue()
         self.store.return_jobs()
         queued = self.model.select(State.QUEUED, queue)
-        jobs = [job for job in queued if not job.eta and not job.saved_state]
+        jobs = [job for job in queued if job.eta <= self.model.now and not job.saved_state]
         self.record_purge(
             jobs, self.store.purge_backlog(queue, batch_size=self.random.randint(1, 3))
         )

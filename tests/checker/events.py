@@ -74,6 +74,8 @@ class Job(NamedTuple):
     priority: int = 0
     duration: float = 0
     behavior: Behavior = "succeed"
+    #: Whether the job is revoked once it has started, which must not hide its failure.
+    is_revoked_late: bool = False
     retries: int = 0
     countdown: float = 0
     expires: float | None = None

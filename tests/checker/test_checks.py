@@ -86,6 +86,12 @@ def test_the_state_retry_is_final_only_if_the_retry_has_run():
     assert not history.run("a", 1.5, 2, attempt=1).check()
 
 
+def test_a_revoke_does_not_hide_the_failure_of_a_running_job():
+    history = Builder().publish("a", result="REVOKED", behavior="fail", is_revoked_late=True)
+    assert history.run("a", 0, 1).check() == {"G1 result"}
+    assert not history.add(1, "errback", "a").check()
+
+
 def test_a_stock_worker_may_lose_a_job_only_if_redis_fails():
     history = Builder().publish("a", result="PENDING").add(0, "stock", "a")
     assert history.check() == {"G1 lost before its start"}

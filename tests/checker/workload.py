@@ -20,7 +20,7 @@ from redis import RedisError
 from celery_strategies import Client, StrategiesError
 from tests.checker.cluster import Cluster
 from tests.checker.configuration import JOBS, LEDGER, MAX_STEPS, QUEUES, WEIGHTS, Acks
-from tests.checker.events import Job
+from tests.checker.events import Event, Job
 from tests.checker.messages import build_signature, offer
 from tests.support.client import get_states
 
@@ -241,6 +241,8 @@ class Workload:
             self.publish(self.draw_job(behavior="cancel", duration=1, steps=MAX_STEPS))
         elif config.outage_publishing and rng.random() < 0.5:
             self.publish(self.draw_job(behavior="spawn", duration=1))
+        if config.revoke:
+            self.publish(self.draw_job(behavior="fail", duration=0.5, is_revoked_late=True))
         return job
 
     def publish(self, job: Job, **options: Any) -> Job:
@@ -309,14 +311,21 @@ class Workload:
                 self.unconfirmed.add(event.job)
             elif event.kind == "end":
                 self.ended.add(event.job)
-            elif event.kind == "start" and self.jobs[event.job].behavior == "terminate":
-                self._to_terminate.append(event.job)
-            elif event.kind == "step" and self.jobs[event.job].behavior == "cancel":
-                self._to_cancel += [event.job] if event.fields == {"state": 1} else []
+            elif event.kind in ("start", "step"):
+                self._plan_revoke(event)
         while self._to_terminate and self.is_broker_writable:
             self.cluster.app.control.revoke(self._to_terminate.pop(), terminate=True)
         if self.is_broker_writable:
             self._cancel_jobs()
+
+    def _plan_revoke(self, event: Event) -> None:
+        """Note a job that is to be revoked once it has got as far as this event."""
+        job = self.jobs[event.job]
+        is_first_step = event.kind == "step" and event.fields == {"state": 1}
+        if job.behavior == "terminate":
+            self._to_terminate.append(job.id)
+        elif job.is_revoked_late or (job.behavior == "cancel" and is_first_step):
+            self._to_cancel.append(job.id)
 
     def _cancel_jobs(self) -> None:
         """Revoke the jobs that are to be cancelled, and record each revoke when a worker has stored it in Redis."""

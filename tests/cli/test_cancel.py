@@ -104,7 +104,7 @@ def test_a_cancel_is_counted_confirmed_and_audited(command, send, start, store):
     [entry] = iter_audit_log(store)
     assert (entry.action, entry.details) == ("cancel jobs", {"task": "work", "changed": 2})
     assert "revoked: stops at its next checkpoint" in command("jobs list runs")
-    assert "It is revoked" in command("explain runs")
+    assert "It is cancelled" in command("explain runs")
     assert "not cancelled: failed gone." in command("jobs cancel failed gone runs -f", 1)
 
 

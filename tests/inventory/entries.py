@@ -224,7 +224,8 @@ COMMANDS = {
         "revoked while it waits",
         "revoked before its eta",
         "terminated while it runs",
-        note="A revoke also outlasts a restart, and [stops more of a running job](../operate/lifecycle.md).",
+        note="A revoke also outlasts a restart, "
+        "and [stops a job at a checkpoint](../operate/lifecycle.md#revoking-a-running-job).",
     ),
     "revoke_by_stamped_headers": same("revoked by a stamp", "terminated by a stamp"),
     "revoked": different("With prefork, it does not list the jobs that have expired."),
@@ -234,7 +235,9 @@ COMMANDS = {
     ),
     "enable_events disable_events": same("events off and on"),
     "heartbeat": same("event fields"),
-    "add_consumer cancel_consumer": same("add and cancel consumer"),
+    "add_consumer cancel_consumer": same(
+        "add and cancel consumer", note="The change has taken effect when the worker replies."
+    ),
     "pool_grow": different(
         "A pool grows to at most 256 slots, twice its initial size, or the maximum of `--autoscale`."
     ),

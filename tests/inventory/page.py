@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
+from tests.compatibility.generated.differences import ACCEPTED
 from tests.inventory.entries import BEHAVIOUR, INVENTORY, Verdict
 from tests.support.worker import ROOT
 
@@ -13,7 +14,8 @@ PAGE = ROOT / "docs" / "reference" / "compatibility.md"
 
 def render_page() -> str:
     """Return the page: the introduction, and a table for each section."""
-    parts = [Path(__file__).with_name("introduction.md").read_text()]
+    accepted = "\n".join(f"| {entry.description} | {entry.reason} |" for entry in ACCEPTED)
+    parts = [Path(__file__).with_name("introduction.md").read_text().format(accepted=accepted)]
     for title, entries in INVENTORY.items():
         rows = {
             ", ".join(f"`{name}`" for name in names.split()): verdict

@@ -42,7 +42,6 @@ class Job:
     state: State = "pending"
     #: When the app has published the job, or its chain.
     published_at: float = field(init=False)
-    has_eta: bool = False
     due_at: float = 0
     next_step: Job | None = None
     is_retry: bool = False
@@ -65,6 +64,11 @@ class Job:
     def is_due(self) -> bool:
         return self.due_at <= time.time()
 
+    @property
+    def is_told_to_stop(self) -> bool:
+        """Whether our ``cancel`` has reached the job. A revoke only keeps it from starting again."""
+        return self.cancelled_by != "revoke()"
+
 
 class Model:
     """The jobs that a user can see, and what Celery says about them."""
@@ -83,7 +87,7 @@ class Model:
         self.concurrency = 1
         #: The cancelled jobs for which ``task_revoked`` has yet to be sent.
         self.unannounced: list[Job] = []
-        #: The other signals that must be sent in this step, with the number of their job.
+        #: The other signals and the calls of ``after_return`` that are due, with the number of their job.
         self.signals = Counter[tuple[str, int]]()
         #: The states that Celery may report for each id.
         self.results = defaultdict[str, set[str]](lambda: {"PENDING"})
@@ -117,7 +121,6 @@ class Model:
 
     def publish(self, job: Job, countdown: float = 0) -> None:
         job.state = "pending"
-        job.has_eta |= bool(countdown)
         job.due_at = time.time() + countdown
         job.is_superseded = False
         if job not in self.jobs:
@@ -157,23 +160,34 @@ class Model:
     def end_run(self, job: Job, ending: str) -> None:
         """Apply one of the project's ``ENDINGS`` to a running job, or ``crash`` for the death of its worker."""
         is_requeued = ending == "crash" and job.task == "durable"
-        if not job.is_cancelled or ending == "return" or is_requeued:
-            job.outcomes[-1] = OUTCOMES.get(ending, "")
-        if job.is_cancelled and ending != "return":
+        is_stopped = job.is_told_to_stop or (job.is_cancelled and ending == "checkpoint")
+        if is_stopped or ending in ("return", "checkpoint", "raise"):
+            self.signals["after_return", job.number] += 1
+        if is_stopped and ending != "return":
+            job.outcomes[-1] = "lost" if is_requeued else "cancelled"
             self.end_as_cancelled(job)
-        elif ending in ("return", "checkpoint"):
+            return
+        job.outcomes[-1] = OUTCOMES.get(ending, "")
+        if ending in ("return", "checkpoint"):
             self._succeed(job)
         elif ending == "retry":
-            self.publish(job, DELAY)
-            job.is_retry = True
-            self.store_result(job, "RETRY")
-            self.signals["task_retry", job.number] += 1
+            self._retry(job)
         elif ending == "ignore":
             self.jobs.remove(job)
         elif ending == "requeue" or is_requeued:
             job.state = "pending"
         else:
             self._fail(job)
+        if job.is_cancelled and job.state == "pending":
+            self.end_as_cancelled(job)
+
+    def _retry(self, job: Job) -> None:
+        self.publish(job, DELAY)
+        job.is_retry = True
+        self.store_result(job, "RETRY")
+        self.signals["task_retry", job.number] += 1
+        if job.is_cancelled:
+            job.outcomes[-1] = "cancelled"
 
     def _succeed(self, job: Job) -> None:
         job.state = "succeeded"
@@ -183,7 +197,7 @@ class Model:
         for other in self.select({"ids": [job.id], "task": job.task, "tenant": job.tenant}):
             if other.published_at < job.published_at and not other.is_superseded:
                 other.is_superseded = True if other.state == "failed" else None
-        if job.next_step and job.is_cancelled:
+        if job.next_step and job.is_told_to_stop:
             self.store_result(job.next_step, "REVOKED")
         elif job.next_step:
             self.publish(job.next_step)

@@ -27,7 +27,18 @@ class Project:
         self.ending = "return"
         #: The name of each signal, and the number of its job.
         self.signals: list[tuple[str, int]] = []
-        task = partial(app.task, bind=True, shared=False, ignore_result=False, max_retries=None)
+
+        def after_return(job: Task, *_: object) -> None:
+            self._log_signal("after_return", job)
+
+        task = partial(
+            app.task,
+            after_return=after_return,
+            bind=True,
+            shared=False,
+            ignore_result=False,
+            max_retries=None,
+        )
 
         @task(name="export")
         def export(job: Task, number: int, tenant: str | None) -> None:

@@ -232,7 +232,7 @@ class Lifecycle(RuleBasedStateMachine):
         others = self.model.select({}, "pending", "running") + self.model.unannounced
         ids = Counter(job.id for job in others)
         ids[STEP_ID] += sum(bool(job.next_step) for job in others)
-        failing = [job for job in running if job.task != "durable" and not job.is_cancelled]
+        failing = [job for job in running if job.task != "durable" and not job.is_told_to_stop]
         return not self.model.unannounced and all(ids[job.id] == 1 for job in failing)
 
     def find_slot(self, job):
@@ -287,6 +287,8 @@ class Lifecycle(RuleBasedStateMachine):
             job.cancelled_by = self.client.actor.user
         for job in running:
             self.model.mark_cancelled(job)
+            if terminate:
+                self.model.signals["after_return", job.number] += 1
         for job in pending + running if terminate else pending:
             self.model.end_as_cancelled(job)
         self.read_signals()
@@ -331,7 +333,6 @@ class Lifecycle(RuleBasedStateMachine):
         skipped += ["already due" for job in pending if job.is_due and "ids" in conditions]
         self.run_command(self.client.run_now, conditions, jobs, skipped)
         for job in jobs:
-            job.has_eta = False
             self.model.publish(job)
 
     @precondition(lambda self: self.model.select({}, "pending"))
@@ -382,10 +383,23 @@ class Lifecycle(RuleBasedStateMachine):
                 self.model.end_as_cancelled(job)
         for job in running if terminate else ():
             if self.find_slot(job) is None:
+                if job.is_told_to_stop:
+                    self.model.signals["after_return", job.number] += 1
                 job.next_step = None  # Celery leaves it pending.
                 self.model.end_as_cancelled(job)
             else:  # Celery knows one request for each id, as on a stock worker.
                 assert self.uses_of_id[task_id] > 1
+
+    @precondition(lambda self: self.model.select({}, "running"))
+    @rule(index=indexes, ending=st.sampled_from(("crash", *ENDINGS)))
+    def revoke_running_job_during_deploy(self, index, ending):
+        """Random steps would rarely let a revoked job end in each way. The next worker has not heard of the revoke."""
+        self.revoke(self.pick(index, "running").id, terminate=False)
+        self.agrees_with_the_model()
+        if ending != "crash":
+            self.stop_worker(ending, restart=True)
+        elif self.can_report_crash():
+            self.crash_worker()
 
     @rule(call=calls, ending=st.sampled_from(ENDINGS))
     def revoke_next_step_during_deploy(self, call, ending):
@@ -400,7 +414,7 @@ class Lifecycle(RuleBasedStateMachine):
     @rule(call=st.sampled_from(("purge", "delete")))
     def purge(self, call):
         pending = self.model.select({"queue": "jobs"}, "pending")
-        jobs = [job for job in pending if not (job.has_eta and self.worker)]
+        jobs = [job for job in pending if job.is_due or not self.worker]
         with self.app.connection_for_write() as connection:
             queue = self.app.amqp.queues["jobs"].bind(connection.default_channel)
             if call == "purge":

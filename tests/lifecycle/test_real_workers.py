@@ -44,6 +44,11 @@ def revoke(app, task_id, **options):
     assert app.control.revoke(task_id, reply=True, limit=1, timeout=20, **options)
 
 
+def get_cleanups(gate):
+    """Return the calls of ``after_return``."""
+    return gate.with_name("after_return").read_text().splitlines()
+
+
 def wait_for_state(app, task_id, state):
     wait_until(lambda: app.backend.get_state(task_id) == state, f"{task_id} is {state}")
 
@@ -51,7 +56,7 @@ def wait_for_state(app, task_id, state):
 @pytest.mark.parametrize(
     ("pool", "ending"),
     [(pool, ending) for pool in POOLS for ending in ("return", "raise", "retry", "replace")]
-    + [("prefork", "crash")],
+    + [("prefork", "crash"), ("prefork", "checkpoint")],
 )
 def test_a_cancelled_job_starts_nothing_however_it_ends(
     app, shared_worker, client, held, gate, send, log, pool, ending
@@ -68,6 +73,7 @@ def test_a_cancelled_job_starts_nothing_however_it_ends(
     assert log.wait(3) == ["a", "a done" if ending == "return" else "a revoked", "next"]
     assert last.parent.state == ("SUCCESS" if ending == "return" else "REVOKED")
     wait_until(lambda: not client.list_jobs().jobs, "no job is kept")
+    assert get_cleanups(gate) == [f"a {last.parent.state}"]
 
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent", "asyncio"])
@@ -81,6 +87,52 @@ def test_a_cancelled_job_that_meets_its_time_limit_ends_as_cancelled(
     gate.touch()
     assert job.state == "REVOKED"
     wait_until(lambda: not client.list_jobs().jobs, "no job is kept")
+    assert get_cleanups(gate) == ["a FAILURE" if pool == "gevent" else "a REVOKED"]
+
+
+@pytest.mark.parametrize(
+    ("pool", "ending"),
+    [(pool, "return") for pool in ("prefork", "gevent", "eventlet", "asyncio")]
+    + [("prefork", "ignore SIGTERM")],
+)
+def test_a_job_that_is_cancelled_by_force_cleans_up_once(
+    shared_worker, client, held, gate, log, pool, ending
+):
+    job = held("a", ending, pool).delay()
+    log.wait(1)
+    assert client.cancel(job.id, terminate=True).terminated == 1
+    assert get_cleanups(gate) == ["a REVOKED"]
+    wait_until(lambda: "a revoked" in log.read(), "task_revoked is sent")
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_a_worker_takes_no_job_once_cancel_consumer_has_replied(app, start, send, log, pool):
+    start("jobs,other", pool=pool)
+    options = {"reply": True, "limit": 1, "timeout": 20}
+    for number in range(5):
+        app.control.add_consumer("jobs")  # Celery would carry this out after the next reply.
+        assert app.control.cancel_consumer("jobs", **options)
+        send("held")
+        send("other", queue="other")
+        assert log.wait(2 * number + 1)[2 * number :] == ["other"]
+        assert app.control.add_consumer("jobs", **options)
+        log.wait(2 * number + 2)
+
+
+def test_the_retry_of_a_job_that_is_revoked_in_a_deploy_does_not_run(
+    app, start, held, gate, send, log
+):
+    old = start()
+    job = held("a", "retry").delay()
+    log.wait(1)
+    revoke(app, job.id)
+    old.begin_shutdown()
+    gate.touch()
+    old.wait()
+    send("next")
+    start()
+    assert log.wait(3) == ["a", "a revoked", "next"]
+    assert job.state == "REVOKED"
 
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent", "eventlet", "asyncio"])
@@ -159,21 +211,31 @@ def test_terminate_ends_a_running_job(app, shared_worker, stock, held, log):
     assert job.state == "REVOKED"
 
 
-def test_only_on_stock_does_a_revoked_running_job_fail(app, shared_worker, stock, held, gate, log):
-    job = held("a", "raise").delay()
+def test_a_second_terminate_does_not_interrupt_a_job_again(app, start, stock, held, gate, log):
+    start(stock=stock)
+    job = held("a", "ignore SIGTERM").delay()
+    log.wait(1)
+    revoke(app, job.id, terminate=True)
+    log.wait(3)
+    revoke(app, job.id, terminate=True)
+    gate.touch()
+    assert sorted(log.wait(4)) == ["SIGTERM", "a", "a done", "a revoked"]
+
+
+def test_a_revoked_running_job_can_fail(app, shared_worker, stock, held, gate, log):
+    job = held("a", "raise", link_error=[app.tasks["work"].si("errback")]).delay()
     log.wait(1)
     revoke(app, job.id)
     gate.touch()
-    wait_for_state(app, job.id, "FAILURE" if stock else "REVOKED")
-    assert stock or log.wait(2) == ["a", "a revoked"]
+    assert log.wait(2) == ["a", "errback"]
+    assert job.state == "FAILURE"
+    assert get_cleanups(gate) == ["a FAILURE"]
 
 
-def test_only_on_stock_does_the_chain_of_a_revoked_running_job_go_on(
-    app, shared_worker, stock, held, gate, log
-):
+def test_the_chain_of_a_revoked_running_job_goes_on(app, shared_worker, stock, held, gate, log):
     last = (held("a") | app.tasks["add"].si(1, 1)).delay()
     log.wait(1)
     revoke(app, last.parent.id)
     gate.touch()
-    wait_for_state(app, last.id, "SUCCESS" if stock else "REVOKED")
+    wait_for_state(app, last.id, "SUCCESS")
     wait_for_state(app, last.parent.id, "SUCCESS")

@@ -7,7 +7,7 @@ import os
 import signal
 from pathlib import Path
 
-from celery import signals
+from celery import Task, signals
 
 from tests.support.project import app, write
 from tests.support.waiting import wait_until
@@ -21,19 +21,32 @@ def end(task, name, ending):
             raise task.retry(countdown=0)
         case "replace":
             return task.replace(app.signature("work", ["replacement"]))
+        case "checkpoint":
+            from celery_strategies import checkpoint  # Stock workers load this module too.
+
+            checkpoint()
         case "crash":
             os.kill(os.getpid(), signal.SIGKILL)
     return write(f"{name} done")
 
 
-@app.task(name="held", bind=True, ignore_result=False)
+class TaskWithCleanup(Task):
+    def after_return(self, status, value, task_id, args, kwargs, einfo):
+        """Write the call to a file beside the job's gate."""
+        with Path(args[1]).with_name("after_return").open("a") as file:
+            file.write(f"{self.request.args[0]} {status}\n")
+
+
+@app.task(name="held", base=TaskWithCleanup, bind=True, ignore_result=False)
 def held(task, name, gate, ending="return"):
+    if ending == "ignore SIGTERM":
+        signal.signal(signal.SIGTERM, lambda *_: write("SIGTERM"))
     write(name)
     wait_until(Path(gate).exists, timeout=60)
     return end(task, name, ending)
 
 
-@app.task(name="held_async", bind=True, ignore_result=False)
+@app.task(name="held_async", base=TaskWithCleanup, bind=True, ignore_result=False)
 async def held_async(task, name, gate, ending="return"):
     write(name)
     await asyncio.to_thread(wait_until, Path(gate).exists, timeout=60)

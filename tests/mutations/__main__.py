@@ -1,4 +1,4 @@
-"""Plant each fault in a copy of the package, and run a model test or the checker against the copy."""
+"""Plant each fault in a copy of the package, and run a model test, the comparison or the checker against the copy."""
 
 from __future__ import annotations
 
@@ -12,7 +12,13 @@ import tempfile
 from pathlib import Path
 
 from tests.checker.configuration import BLOCK_SIZE, draw_configuration
-from tests.mutations.catalog import LIFECYCLE_MUTATIONS, MUTATIONS, ROOT, Mutation
+from tests.mutations.catalog import (
+    COMPARISON_MUTATIONS,
+    LIFECYCLE_MUTATIONS,
+    MUTATIONS,
+    ROOT,
+    Mutation,
+)
 
 CHECKER_SEEDS = 3
 #: More than CI runs. The test stops at the first finding.
@@ -21,6 +27,7 @@ MODEL_TEST = (
     "pytest tests/broker/test_model.py -x --tb=short -p no:celery -p no:docker_tools -p no:randomly"
 )
 LIFECYCLE_TEST = MODEL_TEST.replace("broker/test_model.py", "lifecycle/test_lifecycle.py")
+COMPARISON_TEST = MODEL_TEST.replace("broker/test_model.py", "compatibility/test_generated.py")
 DEFAULTS = {"MODEL_SEEDS": MODEL_SEEDS, "LIFECYCLE_SEQUENCES": "700", "LIFECYCLE_NO_SHRINK": "1"}
 #: Only a failed assertion or a violated guarantee counts. A syntax error or a timeout does not.
 FINDING = re.compile(
@@ -32,6 +39,8 @@ def build_command(mutation: Mutation) -> list[str]:
     """Return the module and the arguments of a mutation's detector."""
     if mutation in LIFECYCLE_MUTATIONS.values():
         return LIFECYCLE_TEST.split()
+    if mutation in COMPARISON_MUTATIONS.values():
+        return COMPARISON_TEST.split()
     if mutation.is_reached is None:
         return MODEL_TEST.split()
     configs = filter(mutation.is_reached, map(draw_configuration, range(BLOCK_SIZE)))

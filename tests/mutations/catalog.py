@@ -141,7 +141,7 @@ MUTATIONS = {
         "call('ZREM', keys.by_tenant(job.queue), get_tenant_member(job))",
     ),
     "cancelled-job-is-put-back": Mutation(
-        "broker/lua/subqueues/_cancelled_jobs.lua", "reservation.cancelled = true"
+        "broker/lua/subqueues/_cancelled_jobs.lua", "reservation.cancelled = reason"
     ),
     "sidecar-overlooks-outbox": Mutation("broker/store/queues.py", "if has_outbox:", "if False:"),
     "returned-job-loses-its-changes": Mutation(
@@ -287,16 +287,27 @@ LIFECYCLE_MUTATIONS = {
         "broker/lua/subqueues/revoke.lua", "cancelled_jobs.end_waiting(job)", "jobs.save(job)"
     ),
     "cancelled-job-fails-when-it-raises": Mutation(
-        "execution/delivery.py", "self.is_cancelled or self.check_cancelled()", "self.is_cancelled"
+        "execution/delivery.py", "self.check_cancelled() is CancelReason.CANCELLED", "False"
     ),
     "cancelled-job-fails-with-its-worker": Mutation(
-        "broker/lua/finished/_failed_jobs.lua", "if job.cancelled then", "if false then"
+        "broker/lua/finished/_failed_jobs.lua", "job.cancelled == models.CancelReason.CANCELLED or "
     ),
     "cancelled-job-retries": Mutation(
-        "execution/overrides.py", "None if delivery.ends_as_cancelled else send()", "send()"
+        "execution/delivery.py", "match self.check_cancelled(will_publish=True):", "match None:"
+    ),
+    "revoked-job-retries": Mutation(
+        "execution/delivery.py", "self.cancel_state = CancelState.RETRY_REVOKED", "publish()"
+    ),
+    "cancelled-job-skips-its-cleanup": Mutation(
+        "execution/delivery.py",
+        "call_after_return(self.request.task, self.request.task.request)",
+        "pass",
+    ),
+    "lost-cancelled-job-skips-its-cleanup": Mutation(
+        "execution/cancellation.py", "if needs_cleanup and", "if False and"
     ),
     "cancelled-chain-goes-on": Mutation(
-        "execution/delivery.py", "self._detached_workflow = detach_workflow(request)", "pass"
+        "execution/delivery.py", "= detach_workflow(request)", "= request"
     ),
     "revoke-covers-later-jobs": Mutation(
         "broker/lua/jobs/_revokes.lua",
@@ -328,4 +339,16 @@ LIFECYCLE_MUTATIONS = {
         "admin/jobs/operation.py", "elif decision is not None:", "elif False:"
     ),
 }
-MUTATIONS |= LIFECYCLE_MUTATIONS
+
+#: Each of these changes what one of Celery's own calls means. The comparison with stock Celery must notice.
+COMPARISON_MUTATIONS = {
+    "revoke-cancels-a-running-job": Mutation(
+        "broker/lua/subqueues/revoke.lua",
+        "mark_running(job, job.cancelled)",
+        "mark_running(job, models.CancelReason.CANCELLED)",
+    ),
+    "purge-spares-overdue-jobs": Mutation(
+        "broker/lua/admin/purge_backlog.lua", " and is_ahead(envelope.headers.eta)"
+    ),
+}
+MUTATIONS |= LIFECYCLE_MUTATIONS | COMPARISON_MUTATIONS

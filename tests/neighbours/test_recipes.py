@@ -58,3 +58,33 @@ def test_a_second_redbeat_takes_over_when_the_first_is_killed(project, tmp_path)
     start("worker -P strategies -c 1", worker, "[acme] Task proj.report")
     wait_until(lambda: count_sent(second), "the second has taken over", 60)
     wait_until(lambda: worker.read_text().count("[acme] Task proj.report") > count_sent(first))
+
+
+LOCKED_TASKS = """
+import pathlib, time
+app.conf.ONCE = {"backend": "celery_once.backends.Redis", "settings": {"url": app.conf.broker_url}}
+
+def sync(customer):
+    pathlib.Path("started").touch()
+    time.sleep(600)
+
+once = app.task(name="once", base=QueueOnce, once={"graceful": True})(sync)
+singleton = app.task(name="singleton", base=Singleton)(sync)
+"""
+
+
+@pytest.mark.parametrize("task", ["once", "singleton"])
+def test_a_cancelled_job_frees_its_lock(project, tmp_path, task):
+    title = "The locks of celery-once and celery-singleton"
+    project.run_page(GUIDE, blocks=parse_section(GUIDE, title))
+    with (tmp_path / "proj.py").open("a") as file:
+        file.write(LOCKED_TASKS)
+    project.run("celery -A proj worker -P strategies -c 1", "", "the worker")
+    started = tmp_path / "started"
+    for _ in range(2):
+        code = f"for name in 'aabbcc': proj.{task}.delay(name)"
+        project.run(f'python -c "import proj\n{code}"', "", "the jobs")
+        wait_until(started.exists, "a job runs")
+        started.unlink()
+        cancel = f"celery -A proj strategies jobs cancel --task {task} --terminate --force"
+        project.run(cancel, "3 jobs cancelled\n...", "the cancel")

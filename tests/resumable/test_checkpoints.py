@@ -37,6 +37,7 @@ from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ConnectionLost, RedisConnection
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
 from celery_strategies.broker.models import JobStage
+from celery_strategies.execution.states import Progress
 from celery_strategies.resumable import job as job_module
 from celery_strategies.settings import load_settings
 from celery_strategies.upstream import worker as upstream
@@ -504,7 +505,7 @@ def test_a_soft_time_limit_inside_a_checkpoint_reaches_the_task(
 ):
     state = SimpleNamespace(job=1, soft_timeout_job=1, soft_deadline=math.inf)
     child = SimpleNamespace(
-        slot=SimpleNamespace(state=state), delivery=SimpleNamespace(is_tracing=True)
+        slot=SimpleNamespace(state=state), delivery=SimpleNamespace(progress=Progress.IN_FUNCTION)
     )
     read_reply, caught = RedisConnection._read_reply, []
 

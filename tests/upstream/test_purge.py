@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import time
+from datetime import datetime, timezone
 
 import pytest
 from kombu import Connection, Queue
@@ -127,6 +128,30 @@ def purge_entity(app):
 
 
 REMOVALS = {"purge": lambda app: app.control.purge(), "Queue.purge": purge_entity, "delete": delete}
+
+
+@pytest.mark.parametrize("has_tenants", [False, True])
+@pytest.mark.parametrize("offset", ["+00:00", "+00:01", "Z", ""])
+def test_a_purge_spares_only_the_jobs_whose_eta_is_ahead(
+    app, clock, make_worker, send, log, has_tenants, offset
+):
+    app.conf.strategies_fair_share = has_tenants
+    worker = make_worker()
+    for name, seconds in (("overdue", -600), ("ahead", 600)):
+        eta = datetime.fromtimestamp(clock.time() + seconds, timezone.utc)
+        send(name, tenant="acme", eta=f"{eta:%Y-%m-%dT%H:%M:%S}{offset}")
+    worker.run_sidecar()
+    assert app.control.purge() == 1
+    worker.drain()
+    clock.advance(601)
+    worker.drain()
+    assert log.read() == ["ahead"]
+
+
+def test_a_purge_spares_a_job_whose_eta_it_cannot_read(app, make_worker, send):
+    make_worker()
+    send("ahead", eta="2999-01-01")
+    assert app.control.purge() == 0
 
 
 def test_reminders_are_spared_beside_a_busy_worker_and_deleted_without_one(

@@ -257,3 +257,40 @@ def test_a_revoked_job_does_not_keep_a_deleted_queue(app, redis, send, make_work
         queue.declare()
         queue.delete()
     assert not redis.client.exists("strategies:records", "strategies:{jobs}:state")
+
+
+def test_revoked_jobs_are_reported_after_the_last_ack_and_before_the_next_job(
+    app, redis, send, make_worker, log, receiver
+):
+    worker = make_worker()
+    send("first")
+    worker.step()
+    for name in "abc":
+        send(name, task_id=name)
+    send("last")
+    worker.control("revoke", task_id=list("abc"))
+    seen = []
+    receiver.side_effect = lambda **_: seen.append((log.read(), get_records(redis, "running")))
+    while worker.step():
+        pass
+    assert seen == [(["first"], [])] * 3
+    assert log.read() == ["first", "last"]
+
+
+def test_reports_that_fail_do_not_hold_up_jobs(app, send, make_worker, log, monkeypatch):
+    worker = make_worker()
+    for name in "abc":
+        send(name, task_id=name)
+    worker.control("revoke", task_id=list("ab"))
+    monkeypatch.setattr(app.backend, "store_result", Mock(side_effect=OSError))
+    worker.step()
+    assert log.read() == ["c"]
+
+
+def test_explain_says_that_a_revoked_job_runs_on(app, make_worker, command):
+    job = app.tasks["work"].delay("a", 1)
+    make_worker().step()
+    job.revoke()
+    assert "it ends as usual and its next steps start" in " ".join(
+        command(f"explain {job.id}").split()
+    )

@@ -38,7 +38,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.errors import truncate_line
-from celery_strategies.execution.cancellation import call_after_return
+from celery_strategies.execution.cancellation import call_after_return, end_later_steps
 from celery_strategies.execution.failures import (
     capture_exception,
     describe_failure,
@@ -264,46 +264,59 @@ class ProcessPool(SlotPool[Child]):
         """
         request = job.request
         events = record_events(job.request)
-        is_terminated = child.job_id in child.sent_signal and child.exceeded_time_limit is None
-        if not is_terminated and self._is_cancelled_in_redis(child):
+        limit = child.exceeded_time_limit
+        if limit is None and child.job_id in child.sent_signal:
+            self._report_termination(child, request)
+            return
+        reason = self._check_cancelled(child)
+        if reason is CancelReason.CANCELLED:
             # Celery would fail or retry the job. Redis ends it instead of putting it back.
             job.should_requeue = True
             return
-        if (limit := child.exceeded_time_limit) is not None:
+        if limit is not None:
             # Celery's own pool calls both, in this order.
             request.on_failure(info := capture_exception(TimeLimitExceeded(limit)))
             request.on_timeout(False, limit)
-        elif signum := child.sent_signal.get(child.job_id):
-            # Until the main thread has announced a cancellation, Celery would take this for a revoke.
-            if not self._was_ended_by_shutdown(child, request):
-                request.on_failure(capture_exception(Terminated(-signum)))
-                # A child that could handle the signal has cleaned up by itself.
-                if child.process.exitcode < 0 and self._is_cancelled_in_redis(child):
-                    call_after_return(request.task, upstream.get_context(request))
-            return
         else:
             status = human_status(child.process.exitcode)
             error = WorkerLostError(f"Worker exited prematurely: {status} Job: {request.id}.")
-            token = lost_job_properties.set(self._read_properties(child, request))
+            token = lost_job_properties.set(
+                None if reason else self._read_properties(child, request)
+            )
             try:
                 request.on_failure(info := capture_exception(error))
             finally:
                 lost_job_properties.reset(token)
         runtime = time.time() - child.state.started_at
-        if "task-retried" in events:
+        if "task-retried" in events and reason is CancelReason.REVOKED:
+            end_later_steps(request.task.backend, upstream.get_context(request))
+            upstream.discard(request, reason.value)
+        elif "task-retried" in events:
             child.state.stats_entry = encode_stats_entry("retried", request.type, runtime)
         elif "task-failed" in events:
             child.state.stats_entry = encode_stats_entry("failed", request.type, runtime)
             # The traceback would show only the main process.
             job.failure = describe_failure(info)._replace(traceback="")
 
-    def _is_cancelled_in_redis(self, child: Child) -> bool:
-        """Return whether Redis says that a dead child's job is cancelled. An outage must not delay its report."""
+    def _report_termination(self, child: Child, request: Request) -> None:
+        """Tell a request that its child has died after a signal from the main process."""
+        # Until the main thread has announced a cancellation, Celery would take this for a revoke.
+        if self._was_ended_by_shutdown(child, request):
+            return
+        request.on_failure(capture_exception(Terminated(-child.sent_signal[child.job_id])))
+        was_killed = (
+            child.process.exitcode < 0
+        )  # A child that could handle the signal has cleaned up.
+        if was_killed and self._check_cancelled(child) is CancelReason.CANCELLED:
+            call_after_return(request.task, upstream.get_context(request))
+
+    def _check_cancelled(self, child: Child) -> CancelReason | None:
+        """Ask Redis whether a dead child's job is cancelled or revoked. An outage must not delay its report."""
         if time.monotonic() < self.table.worker.heartbeat_at + self.settings.short_lease / 2:
             with suppress(*REDIS_ERRORS):
                 tag = DeliveryTag(self.context.worker_id, child.index, child.job_id)
-                return self.context.store.check_cancelled(tag) is CancelReason.CANCELLED
-        return False
+                return self.context.store.check_cancelled(tag)
+        return None
 
     def _read_properties(self, child: Child, request: Request) -> dict[str, object]:
         """Return what the retry of a dead child's job inherits, if Celery may retry it: its runs and its state."""

@@ -93,10 +93,12 @@ def _is_result_justified(history: History, job: Job) -> bool:
                 if (start.fields or {}).get("call", 0) > job.call
             )
             return any((other.task, other.key) == (job.task, job.key) for other in later)
-        case ["REVOKED", *_] if job.operation == "cancel":
-            return True
+        case ["REVOKED", *_] if job.is_revoked_late:
+            # A lost run is not repeated. And in each other worker, Celery's command may overwrite the failure.
+            return any(run.losses for run in runs) or bool(history.select("errback", job.id))
         case ["REVOKED", *_]:
-            return job.expires is not None or job.behavior in ("revoke", "terminate", "cancel")
+            is_revoked = job.behavior in ("revoke", "terminate", "cancel")
+            return is_revoked or job.expires is not None or job.operation == "cancel"
         case ["FAILURE", _] if job.operation == "retry" and history.select("operation", job.id):
             return True  # The retry has removed the evidence.
         case ["FAILURE", _] if history.select("aborted", job.id) or _may_fail_chord(history, job):

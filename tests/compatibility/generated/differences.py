@@ -93,6 +93,8 @@ def excuse_prompt_revoke(mismatch: Mismatch) -> None:
 def excuse_ended_workflow(mismatch: Mismatch) -> None:
     if not mismatch.discarded_jobs:
         return
+    if mismatch.name in mismatch.discarded_jobs:
+        mismatch.accept(("state PENDING",), ("state REVOKED",))
     owner, _, role = mismatch.name.partition(".")
     if mismatch.stock[owner] != ["state PENDING NoneType"] and role != "callback":
         return
@@ -138,7 +140,8 @@ ACCEPTED = [
         excuse_prompt_revoke,
     ),
     Difference(
-        "When a revoked job is discarded, its later steps become `REVOKED`, and a chord that waits for them fails.",
+        "When a revoked job is discarded, it and its later steps become `REVOKED`, even with `ignore_result`. "
+        "A chord that waits for those steps fails.",
         "Stock Celery leaves them `PENDING`, so `get()` never returns.",
         excuse_ended_workflow,
     ),

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import sys
 import time
 from collections.abc import Iterable
 from itertools import combinations
@@ -67,6 +66,7 @@ class WatchedTask(BaseTask):
 
     def on_retry(self, error: Exception, task_id: str, *_: object) -> None:
         note(task_id, "on_retry")
+        Path(f"{task_id}.retried").touch()
 
     def after_return(self, status: str, value: object, task_id: str, *_: object) -> None:
         note(task_id, f"after_return {status}")
@@ -121,6 +121,7 @@ ERRORS = {
     "raise": ValueError,
     "raise one of throws": KeyError,
     "autoretry": ZeroDivisionError,
+    "exit": SystemExit,
     "ignore": Ignore,
     "reject": Reject,
 }
@@ -147,8 +148,6 @@ def end(task: Task, ending: str) -> Any:
             time.sleep(60)
         case "crash":
             os.kill(os.getpid(), signal.SIGKILL)
-        case "exit":
-            sys.exit(3)
     return "done"
 
 
@@ -193,8 +192,10 @@ def note_publish(headers: dict[str, Any], **_: object) -> None:
 
 
 @signals.task_prerun.connect
-def note_prerun(task_id: str, **_: object) -> None:
+def note_prerun(task_id: str, task: Task, **_: object) -> None:
     note(task_id, "task_prerun")
+    if isinstance(task, WatchedTask) and task.request.retries:
+        wait_for_gate(f"{task_id}.retried")  # Or RETRY could overwrite this attempt's result.
 
 
 @signals.task_postrun.connect
