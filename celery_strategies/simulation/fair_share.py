@@ -6,6 +6,7 @@ It serves ``explain`` and ``simulate``, and ``tests/admin/test_replay.py`` compa
 from __future__ import annotations
 
 import bisect
+import itertools
 import math
 from collections import deque
 from collections.abc import Sequence
@@ -58,13 +59,20 @@ def select_first(tenants: Sequence[AnyContender]) -> AnyContender:
 
 
 @dataclass
+class _WaitingJob(Generic[Job]):
+    job: Job
+    #: Its number among all jobs of the queue.
+    arrival: int
+
+
+@dataclass
 class _TenantState(Generic[Job]):
     name: str
     weight: float = 1
     running: int = 0
     finish_time: int = 0
     last_turn: int = 0
-    jobs: deque[Job] = field(default_factory=deque)
+    jobs: deque[_WaitingJob[Job]] = field(default_factory=deque)
 
 
 def _select_among(candidates: list[_TenantState[Job]]) -> _TenantState[Job]:
@@ -111,6 +119,7 @@ class FairQueue(Generic[Job]):
         self._no_tenant_recent: float | None = None
         self._last_run_time = self._no_tenant_last = DEFAULT_RUN_TIME_MS / 1000
         self._has_exempt_job = False
+        self._job_numbers = itertools.count()
 
     def __bool__(self) -> bool:
         return bool(self._idle or self._busy)
@@ -125,7 +134,7 @@ class FairQueue(Generic[Job]):
             self._idle = sorted(
                 (self._tenants[idle_name].finish_time, idle_name) for _, idle_name in self._idle
             )
-        tenant.jobs.append(job)
+        tenant.jobs.append(_WaitingJob(job, next(self._job_numbers)))
         if len(tenant.jobs) == 1:
             tie_breaker = min(len(self._idle) + len(self._busy), TIE_RANGE - 1)
             latest = self._virtual_time - TIE_RANGE
@@ -153,8 +162,10 @@ class FairQueue(Generic[Job]):
         tenant = usual = self._select()
         if self._by_time and self.running >= MIN_RUNNING_FOR_EXEMPTION and not self._has_exempt_job:
             # Redis compares only MAX_CANDIDATES more loads, which takes over a hundred slots or many weights to matter.
-            tenant = min([usual, *self._get_busy_candidates()], key=lambda state: state.finish_time)
-            self._has_exempt_job = tenant is not usual
+            first = min([usual, *self._get_busy_candidates()], key=lambda state: state.finish_time)
+            if first.jobs[0].arrival < usual.jobs[0].arrival:
+                tenant = first
+                self._has_exempt_job = True
         if not self._busy.pop(tenant.name, None):
             self._idle.remove((tenant.finish_time, tenant.name))
         stride = self._get_stride(tenant)
@@ -167,7 +178,7 @@ class FairQueue(Generic[Job]):
         tenant.last_turn = tenant.finish_time - stride - remainder
         tenant.running += 1
         self.running += 1
-        job = tenant.jobs.popleft()
+        job = tenant.jobs.popleft().job
         if not tenant.jobs:
             self._virtual_time += self._get_span(1 / VISITS_PER_TURN)
         self._place(tenant)

@@ -87,6 +87,8 @@ class Job:
     throttled_by: LimitId | None = None
     #: None if no order is promised.
     position: Position | None = None
+    #: Its number in the order of arrival. None if it may have passed the jobs in Kombu's list.
+    arrival: int | None = None
     #: Set by a change of options or a rollback, after which the job may keep its old tenant and has no order.
     is_migrated: bool = False
     #: The delivery tag of its last fetch.
@@ -118,6 +120,14 @@ class Job:
 
     def __post_init__(self) -> None:
         self.id = self.id or self.name
+
+    def may_be_older(self, other: Job) -> bool:
+        """Return whether the job may have arrived before another of its queue and priority."""
+        if self.is_migrated or other.is_migrated:
+            return True
+        if self.arrival is None or other.arrival is None:
+            return True
+        return self.arrival < other.arrival
 
     def __repr__(self) -> str:
         limit = self.throttled_by and self.throttled_by.name
@@ -246,6 +256,7 @@ class Model:
         self.jobs[job.name] = job
         job.state, job.tenant, job.throttled_by = State.QUEUED, self.get_tenant(job), None
         job.acquired, job.permits, job.has_checkpoint = set(), set(), False
+        job.arrival = next(self._numbers)
         self.move(job, "backlog")
 
     def reject(self, job: Job, listed: set[str]) -> None:
@@ -257,6 +268,7 @@ class Model:
             if other.position and other.position.section == "backlog"
         }
         for number in sorted(behind):
+            behind[number].arrival = next(self._numbers)
             self.move(behind[number], "backlog")
 
     def requeue_front(self, job: Job) -> None:
@@ -284,8 +296,12 @@ class Model:
                 self.promote(job)
 
     def promote(self, job: Job) -> None:
+        arrival = job.arrival
         self.publish(job)
-        if not self.is_ordered(job):
+        job.arrival = arrival
+        if self.is_ordered(job):
+            job.arrival = None  # It may return through Kombu's list.
+        else:
             self.move(job, "due")
 
     def migrate(self, queue: str) -> None:

@@ -179,4 +179,5 @@ class PreemptionModel:
         may = any(n / max(each) < (own + 1) / min(own_weights) for n, each in rivals)
         is_passed_over = any(own / max(own_weights) >= (n + 1) / min(each) for n, each in rivals)
         goes_by_turn = job.is_exempt and self._model.count_queue(job.queue) > 3
+        goes_by_turn &= any(job.may_be_older(each) for each in waiting if each.tenant != job.tenant)
         return may, is_passed_over and not goes_by_turn

@@ -213,6 +213,7 @@ class Simulation:
                 model.get_holders()[claim.key] = job
             if is_debounced:
                 job.deadline = model.now + MAX_DEBOUNCE_MS
+                job.arrival = None
                 job.state = State.SCHEDULED
         if is_debounced:
             job.last_call, job.debounced_until = number, min(model.now + DEBOUNCE_MS, job.deadline)
@@ -281,7 +282,7 @@ class Simulation:
         assert job in candidates, f"{job} was fetched instead of one of {candidates}"
         job.is_exempt = get_exempt_tag(self.store, job.queue) == reservation.tag
         if job.is_exempt:
-            self._check_exemption(job)
+            self._check_exemption(job, candidates)
         else:
             self._check_share(job, candidates)
         assert model.now >= worker.last_job_at + backoff_ms, "a standby did not back off"
@@ -431,7 +432,7 @@ class Simulation:
         """Return the weights that a tenant may have."""
         return self.seen_weights[queue, tenant] | ({1} if queue in self._unweighted else set())
 
-    def _check_exemption(self, job: Job) -> None:
+    def _check_exemption(self, job: Job, candidates: list[Job]) -> None:
         """Check that a job's queue may start a job whatever the load of its tenant."""
         model = self.model
         assert model.options[job.queue].share_by_time, f"{job} is exempt when sharing by jobs"
@@ -441,6 +442,10 @@ class Simulation:
         )
         others = [other for other in running if other.is_exempt and other.acquired]
         assert not others, f"{job} is exempt beside {others}"
+        # The model does not know whose turn it is, so any other tenant's next job may be the displaced one.
+        ready = candidates + [model.jobs[name] for name in model.held_back]
+        rivals = [each for each in ready if each.tenant != job.tenant or each.is_migrated]
+        assert any(map(job.may_be_older, rivals)), f"{job} is exempt, but newer than {rivals}"
 
     def _check_share(self, job: Job, candidates: list[Job]) -> None:
         """Check that a job's tenant should not have been passed over for one whose job needs no task limit."""
@@ -689,6 +694,7 @@ class Simulation:
         if retry.retried_in:
             self.store.classify_retry(delivery.reservation.tag)
             retry.position = job.position
+            retry.arrival = None
         self.ack(worker, slot)
 
     def fail_job(self, worker: Worker, slot: int) -> None:
@@ -727,7 +733,7 @@ class Simulation:
             self.store.take_snapshot()
             for job in self.model.select(State.OUTBOX):
                 self.model.publish(job)
-                job.position = None
+                job.position = job.arrival = None
         return not self.caller_dies
 
     def follow_outbox(self) -> None:

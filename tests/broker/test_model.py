@@ -86,7 +86,7 @@ PERMANENT_KEYS = (
     r"|\{\w+\}:(state|marker|failed|succeeded|cancelled|expired|by_tenant|evictable|protected)"
 )
 PERMANENT_FIELDS = (
-    r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
+    r"size|time:\d|unstarted|arrivals|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
     r"|priorities|(history|evictable|protected)_bytes"
 )
 
@@ -488,6 +488,7 @@ class RandomRun(LongJobSimulation):
             self.unreported.pop(job.name, None)
             was_stopping, job.stops_sequence = job.stops_sequence, False
             if was_stopping and self.model.options[queue].stop_at_failure:
+                job.arrival = None
                 self.model.throttle(
                     job, LimitId("retry", queue, f"{job.priority}:{job.tenant or ''}")
                 )
@@ -618,6 +619,7 @@ class RandomRun(LongJobSimulation):
             assert self.apply([Edit(stored, raw, None, job.priority)]) == [True]
             self.store.return_jobs()
             job.eta = job.debounced_until = 0
+            job.arrival = None
             self.model.promote(job)
 
     def lose_running_counts(self) -> None:

@@ -171,6 +171,9 @@ MUTATIONS = {
     "several-jobs-are-exempt": Mutation(
         "broker/lua/fair_share/_fair_share.lua", "reservations.find(usual.exempt_tag)", "false"
     ),
+    "newer-job-is-exempt": Mutation(
+        "broker/lua/fair_share/_fair_share.lua", "return arrival < other", "return true"
+    ),
     "exempt-on-few-slots": Mutation(
         "broker/lua/fair_share/_fair_share.lua", "< constants.MIN_RUNNING_FOR_EXEMPTION", "< 0"
     ),

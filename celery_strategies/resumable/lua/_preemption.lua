@@ -14,6 +14,7 @@ local limits = require_lazily('limits')
 local queues = require('queues')
 local reservations = require('reservations')
 local running = require('running')
+local subqueues = require('subqueues')
 local workers = require('workers')
 
 local preemption = {}
@@ -137,7 +138,7 @@ local function loses_turn(reservation, selection, time_slice_ms)
   if not turn then
     return false
   end
-  local loses, by_turn = fair_share.compete(reservation, turn)
+  local loses, by_turn = fair_share.compete(reservation, turn, subqueues.get_next_arrival)
   local since_ms = math.abs(clock.now_ms - (reservation.charged_at or 0))
   if not loses and by_turn and since_ms >= time_slice_ms and not reservation.share_by_time then
     fair_share.charge_time_slice(reservation)

@@ -140,6 +140,9 @@ end
 local function serve_tenant(turn, options, tag)
   local queue = turn.queue
   local tenant = turn.tenant
+  if turn.displaced and not check_turn(turn.displaced, options, true) then
+    return nil -- That job could not have started, so the exempt one must be compared with the next.
+  end
   local subqueue, states = check_turn(turn, options)
   if not subqueue then
     return nil
@@ -171,7 +174,7 @@ end
 -- serve_tenant() does. Also gives up after MAX_BLOCKS; end_call() then wakes the workers.
 local function pop_eligible(queue, priority, options, tag)
   repeat
-    local turn = fair_share.take_turn(queue, priority)
+    local turn = fair_share.take_turn(queue, priority, subqueues.get_next_arrival)
     if not turn then
       return nil
     end

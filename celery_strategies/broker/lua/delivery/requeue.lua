@@ -42,6 +42,7 @@ if job then
   elseif not may_recur or reservation.ordered then
     settlement.requeue_front(reservation, job, may_recur)
   elseif reservation.subqueue and (queues.get_options(job.queue) or {}).tenant_header then
+    job.arrival = nil -- It arrives anew, as at the back of Kombu's list.
     subqueues.push(job, (ids.parse_subqueue(reservation.subqueue)), { weight = reservation.weight })
   else
     subqueues.return_to_kombu(job)

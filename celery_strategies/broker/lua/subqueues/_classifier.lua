@@ -34,21 +34,42 @@ end
 --   queue, priority, options
 --   cancelled         the number of messages that were revoked, and go to no subqueue
 --   lists, by_tenant  an array of references for each tenant: in the order of their first ones, and by its name
+--   order             for each job in turn, the array that has it
 
 -- Return an empty batch.
 local function create_batch(queue, priority, options)
-  return { queue = queue, priority = priority, options = options, cancelled = 0, lists = {}, by_tenant = {} }
+  return {
+    queue = queue,
+    priority = priority,
+    options = options,
+    cancelled = 0,
+    lists = {},
+    by_tenant = {},
+    order = {},
+  }
+end
+
+-- Fill in the `arrivals` of a batch's lists.
+local function number_jobs(batch)
+  if #batch.order == 0 then
+    return
+  end
+  local first = subqueues.count_arrivals(batch.queue, #batch.order)
+  for i, list in ipairs(batch.order) do
+    list.arrivals[#list.arrivals + 1] = first + i - 1
+  end
 end
 
 -- Push a batch's references, record their weights and limits, list new tenants in the index, and empty the batch.
 local function flush(batch)
   local queue = batch.queue
   local priority = batch.priority
+  number_jobs(batch)
   for _, list in ipairs(batch.lists) do
     local tenant = list.tenant
     fair_share.record_weight(queue, priority, tenant, list.weight, list.is_weight_old)
     local length = #list
-    if subqueues.insert(queue, priority, tenant, list, {}) then
+    if subqueues.insert(queue, priority, tenant, list, { arrivals = list.arrivals }) then
       subqueues.register(queue, priority, tenant)
     else
       length = subqueues.get_length(queue, priority, tenant)
@@ -60,6 +81,7 @@ local function flush(batch)
   end
   batch.lists = {}
   batch.by_tenant = {}
+  batch.order = {}
 end
 
 -- Add a message to a batch. A retry that returns to its ordered sequence is pushed to the front at once.
@@ -88,11 +110,12 @@ local function add(batch, message)
   end
   local list = batch.by_tenant[tenant]
   if not list then
-    list = { tenant = tenant }
+    list = { tenant = tenant, arrivals = {} }
     batch.lists[#batch.lists + 1] = list
     batch.by_tenant[tenant] = list
   end
   list[#list + 1] = job.ref
+  batch.order[#batch.order + 1] = list
   local is_old = weight and messages.has_old_headers(envelope)
   if weight and not (is_old and list.weight) then
     list.weight = weight

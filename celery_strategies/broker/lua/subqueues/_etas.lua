@@ -42,9 +42,14 @@ local function peek(reservation)
     return commands.call_list('LINDEX', keys.kombu_list(queue, priority), -1)
   end
   local key = keys.jobs(queue, priority, subqueue)
-  local refs = call('ZRANGEBYSCORE', key, constants.DUE_BELOW, '+inf', 'LIMIT', '0', '2')
-  local job = refs[2] and jobs.get(refs[1])
-  return job and not jobs.has_changes(job) and jobs.get_message(job), job
+  local found = call('ZRANGEBYSCORE', key, constants.DUE_BELOW, '+inf', 'WITHSCORES', 'LIMIT', '0', '2')
+  local ref, score, following = unpack(found)
+  local job = following and jobs.get(ref)
+  if not job or jobs.has_changes(job) then
+    return nil
+  end
+  job.arrival = job.arrival or score
+  return jobs.get_message(job), job
 end
 
 -- Schedule the jobs that follow a reserved one, as long as their ETA is after `now_ms`.

@@ -1,8 +1,11 @@
 -- Add jobs to subqueues and remove them, keeping the index, the wait lists and the counters consistent.
 --
 -- In each priority, a tenant has one main subqueue, and one throttled subqueue for each task limit that its jobs wait
--- for. A subqueue is a sorted set of references, whose scores are consecutive positions. Jobs that have come due or
--- were requeued go first, and have scores below DUE_BELOW.
+-- for. A subqueue is a sorted set of references, whose scores give their order. Jobs that have come due or were
+-- requeued go first, and have scores below DUE_BELOW.
+--
+-- A queue numbers its jobs as they first join a subqueue, which is the order in which stock Celery would take them.
+-- This *arrival* is a new job's score, so it takes no room in a backlog. Once the job leaves, its record has it.
 local budget = require('budget')
 local fair_share = require('fair_share')
 local hooks = require('hooks')
@@ -115,6 +118,22 @@ function subqueues.select_next(queue, priority, tenant, options)
   return unblocked, unblocked
 end
 
+-- Return the arrival of a tenant's next job, or nil if keys were deleted from outside.
+function subqueues.get_next_arrival(queue, priority, tenant)
+  local subqueue = subqueues.select_next(queue, priority, tenant, queues.get_options(queue) or {})
+  local ref, score = unpack(call('ZRANGE', keys.jobs(queue, priority, subqueue), '0', '0', 'WITHSCORES'))
+  local job = ref and jobs.get(ref)
+  if not job then
+    return nil
+  end
+  return tonumber(job.arrival or score)
+end
+
+-- Count some jobs as having arrived in a queue, and return the arrival of the first.
+function subqueues.count_arrivals(queue, count)
+  return call('HINCRBY', keys.state(queue), 'arrivals', ('%d'):format(count)) - count + 1
+end
+
 -- Return the number of a tenant's jobs in all of its subqueues of a priority.
 function subqueues.count_tenant(queue, priority, tenant)
   local throttled = tonumber(call('HGET', keys.state(queue), throttled_jobs_field(priority, tenant))) or 0
@@ -154,7 +173,8 @@ function subqueues.register(queue, priority, subqueue)
 end
 
 -- Add references to the back of a subqueue, or with `placement.front` one to the front. With `placement.due`, that is
--- among the due jobs. Returns whether that part of the subqueue was empty. Counts and registers nothing.
+-- among the due jobs. For new jobs, `placement.arrivals` has the arrival of each.
+-- Returns whether that part of the subqueue was empty. Counts and registers nothing.
 function subqueues.insert(queue, priority, subqueue, refs, placement)
   local key = keys.jobs(queue, priority, subqueue)
   local step = placement.front and -1 or 1
@@ -169,8 +189,13 @@ function subqueues.insert(queue, priority, subqueue, refs, placement)
   local neighbour = placement.front and call('ZRANGEBYSCORE', key, min, max, 'WITHSCORES', 'LIMIT', '0', '1')
     or call('ZREVRANGEBYSCORE', key, max, min, 'WITHSCORES', 'LIMIT', '0', '1')
   local members = {}
+  local score = neighbour[2] or start
   for i, ref in ipairs(refs) do
-    members[2 * i - 1] = ('%d'):format((neighbour[2] or start) + i * step)
+    score = score + step
+    if placement.arrivals then
+      score = math.max(score, placement.arrivals[i]) -- The order must hold even if the count was deleted from outside.
+    end
+    members[2 * i - 1] = ('%d'):format(score)
     members[2 * i] = ref
   end
   call('ZADD', key, unpack(members))
@@ -185,6 +210,7 @@ function subqueues.push(job, subqueue, placement)
   job.state = models.RecordState.QUEUED
   job.subqueue = subqueue
   job.tag = nil
+  job.arrival = job.arrival or ('%d'):format(subqueues.count_arrivals(queue, 1))
   jobs.save(job)
   subqueues.insert(queue, priority, subqueue, { job.ref }, placement)
   subqueues.adjust_size(queue, 1, priority, subqueue)
@@ -230,7 +256,9 @@ function subqueues.pop(queue, priority, subqueue)
   end
   subqueues.adjust_size(queue, '-1', priority, subqueue) -- Redis takes a string faster than a number.
   local job = jobs.resolve(ref, queue, priority)
-  if not job then
+  if job then
+    job.arrival = job.arrival or score
+  else
     jobs.report_lost(queue)
   end
   local is_queued = job and (job.state or models.RecordState.QUEUED) == models.RecordState.QUEUED
