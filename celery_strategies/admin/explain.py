@@ -31,7 +31,12 @@ from celery_strategies.admin.snapshot import FINISHED_STATES, JobState, Queue, S
 from celery_strategies.broker.constants import LOCK_TTL_MS, MIN_RUNNING_FOR_EXEMPTION
 from celery_strategies.broker.models import DeliveryTag, LimitId
 from celery_strategies.broker.models.messages import parse_time
-from celery_strategies.broker.operations.queries import JobList, get_demand, get_exempt_tag
+from celery_strategies.broker.operations.queries import (
+    JobList,
+    get_demand,
+    get_exempt_tag,
+    get_next_arrival,
+)
 from celery_strategies.broker.operations.workers import RegisteredWorker, RunningJob
 from celery_strategies.errors import StrategiesError
 from celery_strategies.partitions import PartitionStore
@@ -402,8 +407,8 @@ class _Explainer:
         others = [self.queue.tenants[name] for name in turns if name != own.tenant]
         others.sort(key=lambda other: turns[other.name])
         at_least = ", at least" if self.queue.unlisted else ""
-        # While the queue may start an exempt job, only the turns count.
-        by_turn = self._may_start_exempt_job()
+        # For an exempt job, only the turns count.
+        by_turn = self._is_next_job_exempt(sorted(turns, key=turns.__getitem__))
         preferred = [other for other in others if is_passed_over(tenant, other)]
         if preferred and not by_turn:
             names = [
@@ -420,6 +425,25 @@ class _Explainer:
             and (by_turn or not is_passed_over(other, tenant))
         ]:
             yield f"{format_tenant(tenant.name)} is served after {format_names(ahead)}{at_least}"
+
+    def _is_next_job_exempt(self, tenants: list[str | None]) -> bool:
+        """Return whether the first of some tenants, in the order of their turns, goes next despite its load."""
+        usual = select_first([self.queue.tenants[name] for name in tenants]).name
+        if usual == tenants[0] or not self._may_start_exempt_job():
+            return False
+        arrival = self._get_next_arrival(tenants[0])
+        displaced = self._get_next_arrival(usual)
+        if arrival is None or displaced is None:
+            return False
+        return arrival < displaced
+
+    def _get_next_arrival(self, tenant: str | None) -> int | None:
+        """Return the arrival of an eligible tenant's next job in this job's priority, or None if that has left."""
+        priority = self.job_list.priority
+        lists = [
+            other for other in self.eligible if (other.priority, other.tenant) == (priority, tenant)
+        ]
+        return get_next_arrival(self.store, min(lists, key=lambda other: other.order_in_tenant))
 
     def _may_start_exempt_job(self) -> bool:
         """Return whether the queue's next job may be that of a tenant which is passed over."""

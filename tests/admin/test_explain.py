@@ -16,6 +16,7 @@ from celery_strategies.broker.models import (
     LimitId,
     QueueOptions,
     QueueSpec,
+    RequeueReason,
     TaskLimit,
 )
 from celery_strategies.broker.models.ids import Target
@@ -168,6 +169,28 @@ def test_a_tenant_that_may_start_an_exempt_job_is_not_said_to_be_passed_over(
     assert jobs[3].encode() in web1.fetch(3).message
     assert "more than its share" in reasons(jobs[4])["fair share"]
     assert "fair share" not in reasons(minnow)
+
+
+@pytest.mark.parametrize("is_requeued", [False, True])
+def test_a_job_that_is_too_new_to_be_exempt_is_said_to_be_passed_over(
+    reasons, publish, store, fake_worker, clock, is_requeued
+):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key", share_by_time=True))
+    web1 = fake_worker("web1", "jobs", 5)
+    for slot in range(3):
+        publish("a", "whale")
+        web1.fetch(slot)
+    minnow = [publish(name, "minnow") for name in "bc"][-1]
+    whale = publish("d", "whale")
+    tag = web1.fetch(3).tag
+    if is_requeued:
+        for reservation in [web1.fetch(4), web1.fetch(5)]:
+            store.requeue(reservation.tag, RequeueReason.NOT_STARTED)
+    clock.advance(5)
+    store.ack(tag)
+    assert "more than its share" in reasons(whale)["fair share"]
+    assert "fair share" not in reasons(minnow)
+    assert minnow.encode() in web1.fetch(3).message
 
 
 def test_a_tenant_within_its_share_waits_for_earlier_turns(reasons, publish, store, fake_worker):

@@ -354,6 +354,20 @@ def get_exempt_tag(store: Store, queue: str) -> DeliveryTag | None:
     return DeliveryTag.parse(tag.decode()) if tag else None
 
 
+def get_next_arrival(store: Store, job_list: JobList) -> int | None:
+    """Return the arrival of the next job in a part of a subqueue, if it has any. See ``_subqueues.lua``."""
+    found = store.connection.execute(
+        "ZRANGEBYSCORE", job_list.key, *job_list.scores, "WITHSCORES", "LIMIT", 0, 1
+    )
+    if not found:
+        return None
+    reference, score = found
+    record = next(store.read_records([reference], with_bodies=False), None)
+    if record is None:
+        return None
+    return int(float(record.fields.get("arrival", score)))
+
+
 def get_demand(store: Store, queue: str, tenant: str | None, running: int, now: float) -> int:
     """Return a queue's demand under ``least_busy``, given its next tenant and that tenant's running jobs."""
     fields = constants.RECENT_FIELD, constants.STARTED_AT_FIELD, constants.BORROWED_FIELD
