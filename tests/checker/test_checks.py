@@ -261,6 +261,19 @@ def test_one_job_at_a_time_is_exempt_from_its_tenants_share(sharing, running, ru
     assert ("G5 share of slots" not in history.check()) == is_exempt
 
 
+@pytest.mark.parametrize("has_later_job", [False, True])
+def test_a_job_is_exempt_only_in_place_of_a_later_one(has_later_job):
+    history = Builder(sharing="time").publish("a", tenant="minnow").run("a", 5, 5.01)
+    for number in range(3):
+        history.publish(f"long{number}", tenant="whale").run(f"long{number}", 0.01, 9, "w2")
+    for number in range(1, 5):
+        name = f"more{number}"
+        history.publish(name, 0.5, tenant="whale").run(name, number, number + 0.01)
+    if has_later_job:
+        history.publish("b", 0.6, tenant="premium").run("b", 6, 6.01)
+    assert ("G5 share of slots" not in history.check()) == has_later_job
+
+
 @pytest.mark.parametrize(("deaths", "has_company"), [(1, False), (2, False), (2, True)])
 def test_only_a_repeated_sole_suspect_is_poison(deaths, has_company):
     history = Builder().publish("a", result="FAILURE WorkerLostError")

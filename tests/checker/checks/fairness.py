@@ -120,12 +120,36 @@ def _find_reserved(history: History, queue: str, fetch: Run) -> list[Run]:
     ]
 
 
+def _may_displace(history: History, run: Run, job: Job) -> bool:
+    """Return whether a job may have been waiting when a run was fetched, and have arrived after that run's job."""
+    if job.tenant == run.job.tenant or job.priority != run.job.priority:
+        return False
+    if job.queue != run.job.queue and job.operation != "move":
+        return False
+    published, runs = history.published[job.id], history.runs_by_job[job.id]
+    if published.start > run.fetched_at:
+        return False
+    if len(runs) != 1 or runs[0].losses or job.operation or job.retries:
+        return True  # It may have arrived again at any time.
+    if runs[0].fetched_at < run.fetched_at:
+        return False
+    if job.members or job.task != "plain" or history.config.stock_worker:
+        return True  # It may have joined the queue long after the call.
+    return published.end >= history.published[run.job.id].start
+
+
+def _may_be_exempt(history: History, run: Run) -> bool:
+    """Return whether a run has started beside enough others of its queue, and in place of a later job."""
+    if len(_find_reserved(history, run.job.queue, run)) < MIN_RUNNING_FOR_EXEMPTION:
+        return False
+    return any(_may_displace(history, run, job) for job in history.jobs.values())
+
+
 def _remove_exempt(history: History, runs: list[Run]) -> Iterator[Run]:
-    """Leave out the runs that may have been exempt: one at a time, and only beside enough others of their queue."""
+    """Leave out the runs that may have been exempt, one at a time."""
     exempt_until = -math.inf
     for run in sorted(runs, key=lambda run: run.end):
-        others = _find_reserved(history, run.job.queue, run)
-        if run.start >= exempt_until and len(others) >= MIN_RUNNING_FOR_EXEMPTION:
+        if run.start >= exempt_until and _may_be_exempt(history, run):
             exempt_until = run.end
         else:
             yield run
