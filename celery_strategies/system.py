@@ -29,9 +29,9 @@ def validate_platform() -> None:
 
 
 def create_anonymous_file() -> int:
-    """Return the descriptor of an unnamed file, in memory where possible, that other processes can inherit."""
+    """Return the descriptor of an unnamed file, in memory where possible. It is closed on ``exec``."""
     if hasattr(os, "memfd_create"):
-        return os.memfd_create("strategies", 0)
+        return os.memfd_create("strategies")
     with tempfile.TemporaryFile() as file:
         return os.dup(file.fileno())
 

@@ -184,10 +184,11 @@ class SlotWorker(Worker):
 
     def __reduce__(self) -> tuple[object, ...]:
         """Pickle the worker for a child that is being spawned, and make that child inherit the shared files."""
-        for fd in (*self.config.worker.inherited_fds, self.config.message_fd):
+        fds = (*self.config.worker.inherited_fds, self.config.message_fd)
+        for fd in fds:
             DupFd(fd)  # Makes the process that is being spawned inherit the descriptor.
         # Unlike pickle, cloudpickle accepts the lambdas that settings such as strategies_fair_share often are.
-        return _load_spawned_worker, (cloudpickle.dumps(self.config),)
+        return _load_spawned_worker, (cloudpickle.dumps(self.config), fds)
 
     def contribute_to_object(self, obj: Worker) -> Worker:
         """Declare that there are no pipes."""
@@ -230,6 +231,8 @@ class SlotWorker(Worker):
         sys.exit(consumer.exit_code)
 
 
-def _load_spawned_worker(config: bytes) -> SlotWorker:
-    """Rebuild a worker in a spawned child."""
+def _load_spawned_worker(config: bytes, fds: tuple[int, ...]) -> SlotWorker:
+    """Rebuild a worker in a spawned child, whose own programs must not inherit the shared files."""
+    for fd in fds:  # First, because unpickling imports the app's modules.
+        os.set_inheritable(fd, False)
     return SlotWorker(cloudpickle.loads(config), is_spawned=True)
