@@ -10,7 +10,10 @@ nodes are watched in every process.
 
 from __future__ import annotations
 
+import threading
 import time
+from collections.abc import Container
+from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -18,12 +21,26 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 
 #: Seconds after which an unused connection is not trusted. The usual NATs forget one after four minutes or more.
 MAX_IDLE_SECONDS = 60
+#: How many slots keep their connections when another is refused one. Other clients may take each one that is closed.
+KEEPING_SLOTS = 2
+
+
+@dataclass
+class _ResultUse:
+    """The pool over which a thread has last reached its result backend, and when."""
+
+    pool: Any
+    at: float
+
 
 #: The watched redis-py pools of this process, by their ``id()``.
 _pools = WeakValueDictionary[int, Any]()
+#: By thread id. Only ``_thread`` keeps an entry alive, so it ends with its thread, or with the greenlet of its job.
+_result_uses = WeakValueDictionary[int, _ResultUse]()
+_thread = threading.local()
 
 
-def watch_pool(pool: Any) -> Any:
+def watch_pool(pool: Any, *, for_results: bool = False) -> Any:
     """Make a redis-py pool replace its idle connections, once. Return the pool."""
     if id(pool) in _pools:
         return pool
@@ -46,12 +63,14 @@ def watch_pool(pool: Any) -> Any:
                 raise
         except RedisConnectionError as error:
             vars(error)["is_unsent"] = True
-            close_unused_connections()  # Celery and Kombu may try again for some time before they raise.
+            make_room_for_thread()  # Celery and Kombu may try again for some time before they raise.
             raise
         return connection
 
     def release_and_note(connection: object) -> None:
         released_at[connection] = time.monotonic()
+        if for_results:
+            _thread.use = _result_uses[threading.get_ident()] = _ResultUse(pool, time.monotonic())
         release(connection)
         close_sentinels(pool)
 
@@ -87,11 +106,22 @@ def _watch_channel(channel: Any) -> Any:
     return channel
 
 
-def close_unused_connections() -> None:
+def make_room_for_thread() -> None:
+    """Close the unused connections for a thread that is refused one, except those of two other threads for results."""
+    _thread.use = None
+    uses = filter(None, (reference() for reference in _result_uses.valuerefs()))
+    newest_first = sorted(uses, key=lambda use: -use.at)
+    # An idle connection would be replaced before its next use anyway.
+    pools = [use.pool for use in newest_first if time.monotonic() < use.at + MAX_IDLE_SECONDS]
+    close_unused_connections(except_for=pools[:KEEPING_SLOTS])
+
+
+def close_unused_connections(except_for: Container[object] = ()) -> None:
     """Close the connections of the watched pools that no call is using now."""
     # Unlike iteration, valuerefs() is safe while other threads add pools.
     for reference in _pools.valuerefs():
-        if pool := reference():
+        pool = reference()
+        if pool is not None and pool not in except_for:
             pool.disconnect(inuse_connections=False)
 
 

@@ -73,6 +73,6 @@ def repeat_commands(client: Any, repeat: Repeater) -> Any:
         pipeline.execute = partial(execute_pipeline, pipeline, pipeline.execute)
         return pipeline
 
-    watch_pool(client.connection_pool)
+    watch_pool(client.connection_pool, for_results=True)
     vars(client).update(execute_command=execute_command, pipeline=create_pipeline)
     return client

@@ -9,9 +9,13 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, ConnectionLost
-from celery_strategies.broker.idle_connections import close_unused_connections
+from celery_strategies.broker.idle_connections import (
+    KEEPING_SLOTS,
+    close_unused_connections,
+    make_room_for_thread,
+)
 from celery_strategies.broker.models import DeliveryTag, QueueSpec, Reservation
-from celery_strategies.broker.pool import StorePool, is_short
+from celery_strategies.broker.pool import SPARE_SECONDS, StorePool, is_short
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.ipc.table import Phase
@@ -82,7 +86,7 @@ class Slot:
         state.call_number += 1
         self._fetched_at = time.monotonic()
         had_job = self.table.phases[self.index] >= Phase.FETCHED
-        if is_short(worker):
+        if self._must_make_room():
             close_unused_connections()
         store = self.stores.get(for_job=had_job or is_woken)
         try:
@@ -172,12 +176,28 @@ class Slot:
             close_unused_connections()
 
     def on_connect_failed(self) -> None:
-        """Close this process's unused connections for a job that cannot connect, and have the other slots do so too.
+        """Close this process's unused connections for a job that cannot connect, and have other slots do so too.
 
         Redis may be at its limit. If each slot kept what it has while it waits for one more, none would go on.
         """
         self.table.worker.connect_failed_at = time.monotonic()
-        self._give_up_connections()
+        if self.is_child_process:
+            self._give_up_connections()
+        else:
+            make_room_for_thread()
+
+    def _must_make_room(self) -> bool:
+        """Return whether the slot must give up its connections because another part of the worker is refused one."""
+        worker = self.table.worker
+        if not is_short(worker):
+            return False
+        if time.monotonic() < worker.disconnected_at + SPARE_SECONDS:
+            return True  # Without the sidecar, all slots would lose their jobs.
+        if not self.is_child_process:
+            return False  # The refused slot is in this process, and has made room itself.
+        # A pool that has shrunk may lack the first indexes.
+        earlier_slots = sum(phase != Phase.UNUSED for phase in self.table.phases[: self.index])
+        return earlier_slots >= KEEPING_SLOTS
 
     def _give_up_connections(self) -> None:
         close_unused_connections()
@@ -207,7 +227,7 @@ class Slot:
         needs_recheck = self._fetched_at < self._job_ended_at + RECHECK_DELAY <= time.monotonic()
         if has_failed_over or needs_recheck or self.should_stop:
             return True
-        if is_short(self.table.worker):
+        if self._must_make_room():
             self._give_up_connections()
         self.stores.keep_alive()
         return False

@@ -218,3 +218,22 @@ def test_a_chord_counts_every_member_at_the_limit_of_connections(
     broker.client.config_set("maxclients", len(broker.client.client_list()) + 3)
     broker.client.rename("held", "jobs")
     assert log.wait(101, 60) == ["member"] * 100 + ["body"]
+
+
+@pytest.mark.parametrize(("pool", "slots"), [("prefork", 2), ("prefork", 4), ("threads", 4)])
+def test_other_jobs_go_on_while_one_is_refused_a_connection(
+    app, broker, start_worker, send, log, pool, slots
+):
+    worker = start_worker(pool=pool, slots=slots, task_ignore_result=False)
+
+    def count_results():
+        return len(broker.client.keys("celery-task-meta-*"))
+
+    send("warm " * slots, "jobs", "work", 2, ignore_result=False)
+    wait_until(lambda: count_results() == slots, "each slot has stored a result")
+    # As if other clients took every connection that the worker closes.
+    broker.client.config_set("maxclients", 1)
+    send_chains(app, 1)
+    worker.wait_for_line("The slot keeps the job")
+    send("later " * 20, ignore_result=False)
+    assert log.wait(slots + 21).count("later") == 20
