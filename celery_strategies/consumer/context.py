@@ -38,6 +38,8 @@ logger = logging.getLogger(__name__)
 BACKGROUND_INTERVAL = 0.1
 #: Seconds after which the main process closes its connection. It rarely needs one, and small hosted plans have few.
 IDLE_TIMEOUT = 2
+#: Seconds for which a stopping worker waits for Redis in a cold shutdown, or if it has no job to confirm.
+SHORT_STOP_TIMEOUT = 5
 
 
 class SlotContext(SharedState):
@@ -50,6 +52,29 @@ class SlotContext(SharedState):
             split_failover_list(connection, config.placement.transport_options), self.table.worker
         )
         self.settings = settings
+
+    def note_unconfirmed(self, index: int) -> None:
+        """Begin a stopping worker's wait for Redis to confirm the end of a slot's job, if it has one.
+
+        The job is named now, since the process manager may kill the worker before the wait is over.
+        """
+        state = self.table.slots[index]
+        if state.unconfirmed_since or not self.table.is_unsettled(index):
+            return
+        state.unconfirmed_since = time.monotonic()
+        logger.warning(
+            "Redis has not confirmed the end of %s. Trying for up to %g s",
+            state.label.decode(errors="replace"),
+            self._get_confirmation_timeout(),
+        )
+
+    def awaits_confirmation(self, index: int) -> bool:
+        """Return whether that wait has begun, and is not over."""
+        since = self.table.slots[index].unconfirmed_since
+        return since > 0 and time.monotonic() < since + self._get_confirmation_timeout()
+
+    def _get_confirmation_timeout(self) -> float:
+        return SHORT_STOP_TIMEOUT if self.table.worker.terminating else self.info.lease
 
 
 class WorkerContext(SlotContext):
@@ -240,7 +265,10 @@ class WorkerContext(SlotContext):
                     self._log_stranded_jobs(store)
         except REDIS_ERRORS as error:
             logger.warning(
-                "Cannot unregister this worker: %s. Other workers will requeue its jobs", error
+                "Cannot unregister this worker: %s. These jobs may run again if they have acks_late, or else be "
+                "reported as lost: %s",
+                str(error).rstrip("."),
+                ", ".join(self.table.get_unsettled_labels()) or "none",
             )
 
     def _log_stranded_jobs(self, store: Store) -> None:

@@ -333,6 +333,9 @@ class StrategyConsumerMixin(ConsumerMixin):
         except OperationalError:
             if not self.should_stop:
                 raise
+            self._slot.send_last_ack()
+        else:
+            self._slot.send_last_ack()
         finally:
             del self._slot
             locks.withdraw()

@@ -6,6 +6,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, ConnectionLost
@@ -25,8 +26,6 @@ T = TypeVar("T")
 
 #: Seconds between two attempts while Redis is unreachable or refuses a call.
 RETRY_DELAY = 0.1
-#: Seconds for which a stopping worker retries its last acks. After that, other workers recover the jobs.
-FINAL_ACK_TIMEOUT = 5
 #: Seconds after the end of a job from which an idle slot checks that Redis still knows of it.
 RECHECK_DELAY = 5
 
@@ -145,24 +144,42 @@ class Slot:
         *has_started* is for a job whose phase no longer shows that it has started.
 
         Raises:
-            ConnectionLost: The worker is stopping. For a job that has started, only after ``FINAL_ACK_TIMEOUT``.
+            ConnectionLost: The worker is stopping. For a job that has started, only after trying for a lease.
         """
-        deadline = math.inf
         while True:
             try:
                 store = self.stores.get()
                 try:
-                    return operation(store)
+                    result = operation(store)
                 finally:
                     self.stores.put(store)
             except REDIS_ERRORS as error:
-                if self.table.worker.stopping and deadline == math.inf:
-                    has_started |= self.table.phases[self.index] >= Phase.RUNNING
-                    deadline = time.monotonic() + (FINAL_ACK_TIMEOUT if has_started else 0)
-                if time.monotonic() >= deadline or self._is_orphan():
+                if not self._may_retry(has_started):
                     raise ConnectionLost(str(error)) from error
                 self.on_redis_error(error)
                 self.sleep(RETRY_DELAY)
+            else:
+                self.state.unconfirmed_since = 0
+                return result
+
+    def _may_retry(self, has_started: bool) -> bool:
+        """Return whether to repeat a call that has just failed."""
+        if self._is_orphan():
+            return False
+        if not self.table.worker.stopping:
+            return True
+        if has_started or self.table.phases[self.index] >= Phase.RUNNING:
+            self.context.note_unconfirmed(self.index)
+        return self.context.awaits_confirmation(self.index)
+
+    def send_last_ack(self) -> None:
+        """Stop a worker that has only this slot, and send the pending ack. A pool does that as it reaps the slot."""
+        self.table.worker.stopping = True
+        if tag := self.pending_ack:
+            with suppress(ConnectionLost):
+                self.call_with_retry(
+                    lambda store: store.ack(tag, stats_entry=self.state.stats_entry)
+                )
 
     def on_redis_error(self, error: Exception) -> None:
         """Tell the sidecar about a failed call, and log the reason, at most once a minute for each worker."""

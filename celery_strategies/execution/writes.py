@@ -61,6 +61,7 @@ def repeat_write(
         describe: Returns a reason for the errors after which *write* is safe to repeat, and None for others.
     """
     attempts = count()
+    was_stopping = False
     while True:
         tried_at = time.monotonic()
         attempt = next(attempts)
@@ -80,7 +81,10 @@ def repeat_write(
                 raise
         if describe_outage(cause):
             delivery.slot.on_connect_failed()
-        _log_wait(delivery, reason)
+        # A stopping worker names each job, since its process manager may kill it during the wait.
+        is_stopping = delivery.slot.table.worker.stopping
+        _log_wait(delivery, reason, always=is_stopping and not was_stopping)
+        was_stopping = is_stopping
         delay = min((attempt + 1) * DELAY_STEP, MAX_DELAY)
         delivery.apply_time_limits_to_wait(time.monotonic() - tried_at + delay)
         time.sleep(delay)
@@ -96,11 +100,11 @@ def _get_waiting_delivery() -> TaskDelivery | None:
     return None if is_cold_shutdown or coroutines.event_loop.is_current() else delivery
 
 
-def _log_wait(delivery: TaskDelivery, reason: str) -> None:
-    """Log that a slot waits, at most once in ``ERROR_LOG_INTERVAL`` for each worker."""
+def _log_wait(delivery: TaskDelivery, reason: str, *, always: bool) -> None:
+    """Log that a slot waits. Unless *always*, at most once in ``ERROR_LOG_INTERVAL`` for each worker."""
     worker = delivery.slot.table.worker
     now = time.monotonic()
-    if now > worker.next_write_log_at:
+    if always or now > worker.next_write_log_at:
         worker.next_write_log_at = now + ERROR_LOG_INTERVAL
         logger.error(
             "Cannot store a result or publish a task for %s, because %s. The slot keeps the job and tries again%s",

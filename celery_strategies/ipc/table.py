@@ -115,6 +115,8 @@ class WorkerState(SharedStruct):
     is_candidate: bool
     #: Whether a shutdown has begun.
     stopping: bool
+    #: Whether that is a cold shutdown.
+    terminating: bool
     #: Whether all slots have stopped, so that the sidecar may exit.
     stopped: bool
     #: For refused calls, and for failed attempts to connect.
@@ -161,6 +163,8 @@ class SlotState(SharedStruct):
     terminated_job: int
     #: Whether the slot must stop after its current job.
     should_stop: bool
+    #: Since when a stopping worker has failed to tell Redis how the job has ended, or 0.
+    unconfirmed_since: float
     #: The job that has started and not ended, or 0, and its description. See ``runs.py``.
     running_job: int
     run: LongBytes
@@ -220,9 +224,13 @@ class SlotTable:
         """Return the labels, such as ``proj.add[<task id>]``, of the jobs whose end Redis has not confirmed."""
         return [
             slot.label.decode(errors="replace")
-            for slot, phase in zip(self.slots, self.phases, strict=True)
-            if phase >= Phase.FETCHED and slot.label
+            for index, slot in enumerate(self.slots)
+            if self.is_unsettled(index)
         ]
+
+    def is_unsettled(self, slot: int) -> bool:
+        """Return whether a slot has begun to start a job, whose end Redis has not confirmed."""
+        return self.phases[slot] >= Phase.FETCHED and bool(self.slots[slot].label)
 
     def set_label(self, slot: int, label: str) -> None:
         """Record the name of the job that a slot is about to start, for the log.

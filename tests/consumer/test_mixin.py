@@ -295,3 +295,31 @@ def test_a_programs_messages_count_as_usage_of_their_tenants(app, publish, run_p
         usage = collect_snapshot(app, store).queues["a"].usage.tenants
     figures = {name: (each.starts, each.failures, each.p50_wait) for name, each in usage.items()}
     assert figures == {"acme": (2, 0, 4), "bolt": (1, 1, None)}
+
+
+@pytest.mark.parametrize("no_ack", [False, True])
+def test_a_stopping_program_waits_for_redis_to_confirm_its_last_message(
+    start_redis, monkeypatch, caplog, no_ack
+):
+    server = start_redis()
+    monkeypatch.setattr("celery_strategies.consumer.mixin.WorkerContext", ContextWithoutSidecar)
+
+    class StoppingProgram(Program):
+        def handle(self, queue, body, message):
+            self.should_stop = True
+            self._slot.sleep = self.wait_for_redis
+            server.stop()
+            if not no_ack:
+                message.ack()
+
+        def wait_for_redis(self, _):
+            if server.process.poll() is not None:
+                server.start()
+
+    with Connection(server.url) as connection:
+        connection.Producer().publish("body", routing_key="a")
+    StoppingProgram(server.url, no_ack=no_ack, lease=60).run()
+    assert "the end of a message of queue a. Trying for up to 60 s" in caplog.text
+    assert server.client.keys("strategies:worker*") == []
+    assert is_drained(server)
+    assert get_failure_reasons(server, "a") == []

@@ -97,3 +97,14 @@ def timed(task: Any, name: str, seconds: float, retries: int = 0) -> None:
         client.rpush(LOG, f"{name} waits {where} {time.time()}")
         raise task.retry(countdown=seconds)
     client.rpush(LOG, f"{name} ends {where} {time.time()}")
+
+
+@app.task(name="ends")
+def ends(how: str) -> None:
+    """Log the start, and end once the test sets the key "gate". Acknowledged early."""
+    client.rpush(LOG, how)
+    wait_for_gate()
+    if how == "never":
+        time.sleep(3600)
+    if how == "failure":
+        raise ValueError("declined")

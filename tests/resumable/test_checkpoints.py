@@ -603,7 +603,7 @@ def test_a_job_does_not_fail_if_its_process_dies_as_it_yields(make_worker, defin
 
 def test_a_yield_in_a_shutdown_outlasts_a_lost_connection(clock, make_worker, define, monkeypatch):
     """A job that was only requeued would not count as one that has yielded, and would expire halfway."""
-    long, worker = define(), make_worker()
+    long, worker = define(), make_worker(strategies_lease=3600)
     yield_job, errors = job_module.yield_job, [ConnectionLost("reset")]
 
     def fail_once(*args):
@@ -612,7 +612,6 @@ def test_a_yield_in_a_shutdown_outlasts_a_lost_connection(clock, make_worker, de
         return yield_job(*args)
 
     monkeypatch.setattr(job_module, "yield_job", fail_once)
-    monkeypatch.setattr("celery_strategies.consumer.slot.FINAL_ACK_TIMEOUT", 3600)
     result = long.apply_async(["a"], expires=1000)
     worker.step()
     worker.context.table.worker.stopping = True

@@ -7,7 +7,7 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Iterable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from contextvars import ContextVar
 from functools import cached_property
 from typing import Generic, Protocol, TypeVar
@@ -23,8 +23,7 @@ from kombu.asynchronous import get_event_loop
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import DeliveryTag, JobStage, RequeueReason
 from celery_strategies.broker.pool import StorePool
-from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.consumer.slot import FINAL_ACK_TIMEOUT
+from celery_strategies.consumer.context import SHORT_STOP_TIMEOUT, WorkerContext
 from celery_strategies.execution import coroutines
 from celery_strategies.execution.delivery import TimeLimits
 from celery_strategies.execution.events import SharedClock
@@ -145,6 +144,8 @@ class SlotPool(BasePool, Generic[Handle]):
 
         Returns at once if a supervision is already in progress.
         """
+        if worker_state.should_terminate:
+            self.table.worker.terminating = True
         # The lock also keeps a fork from copying the state of another thread's half-finished supervision.
         if not self._supervise_lock.acquire(blocking=False):
             return
@@ -155,11 +156,15 @@ class SlotPool(BasePool, Generic[Handle]):
                 self.context.runs.end(index)
                 self.report_exit(index)
             # An index is not reused until Redis has ended its last reservation. The next call retries.
-            with suppress(*REDIS_ERRORS):
+            try:
                 for index in exited:
                     self.reap(index)
                     del self.slots[index]
                     self.table.phases[index] = Phase.UNUSED
+            except REDIS_ERRORS:
+                if self.table.worker.stopping:
+                    for index in exited:
+                        self.context.note_unconfirmed(index)
             self.start_missing_slots()
         finally:
             next_run = time.monotonic() + get_interval(self.table.worker, 0)
@@ -284,15 +289,21 @@ class SlotPool(BasePool, Generic[Handle]):
         return True
 
     def finish_shutdown(self, timeout: float = math.inf) -> None:
-        """Reap slots for up to *timeout* seconds, then unregister the worker, unless a slot is still running."""
+        """Reap slots for up to *timeout* seconds, then unregister the worker, unless a slot is still running.
+
+        Once all slots have exited, this waits only briefly for Redis, unless it has yet to confirm the end of a job.
+        """
         hub = get_event_loop()
         deadline = time.monotonic() + timeout
+        give_up_at = math.inf
         while time.monotonic() < deadline and (
             awaited := list(filter(self.should_wait_for, list(self.slots.values())))
         ):
             self.supervise()
-            if deadline == math.inf and not any(slot.is_alive() for slot in awaited):
-                deadline = time.monotonic() + FINAL_ACK_TIMEOUT
+            if not any(slot.is_alive() for slot in awaited):
+                give_up_at = min(give_up_at, time.monotonic() + SHORT_STOP_TIMEOUT)
+            if time.monotonic() > give_up_at and not self._awaits_confirmation():
+                break
             if hub is not None:
                 hub.fire_timers()  # Keeps Celery's heartbeat events going.
             time.sleep(0.02)
@@ -301,3 +312,10 @@ class SlotPool(BasePool, Generic[Handle]):
         if not any(slot.is_alive() for slot in list(self.slots.values())):
             self.context.close()
         self._cleanup.close()
+
+    def _awaits_confirmation(self) -> bool:
+        """Return whether to go on waiting for Redis for the sake of a slot that is not reaped yet."""
+        exited = [index for index, slot in list(self.slots.items()) if not slot.is_alive()]
+        for index in exited:  # Supervision may still be in its first call to a silent server.
+            self.context.note_unconfirmed(index)
+        return any(map(self.context.awaits_confirmation, exited))
