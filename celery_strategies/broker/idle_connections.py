@@ -19,6 +19,8 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from redis.exceptions import ConnectionError as RedisConnectionError
 
+from celery_strategies.broker.large_writes import measure_requests
+
 #: Seconds after which an unused connection is not trusted. The usual NATs forget one after four minutes or more.
 MAX_IDLE_SECONDS = 60
 #: How many slots keep their connections when another is refused one. Other clients may take each one that is closed.
@@ -41,7 +43,7 @@ _thread = threading.local()
 
 
 def watch_pool(pool: Any, *, for_results: bool = False) -> Any:
-    """Make a redis-py pool replace its idle connections, once. Return the pool."""
+    """Make a redis-py pool replace its idle connections and measure its requests, once. Return the pool."""
     if id(pool) in _pools:
         return pool
     _pools[id(pool)] = pool
@@ -53,6 +55,7 @@ def watch_pool(pool: Any, *, for_results: bool = False) -> Any:
     def get_fresh_connection(*args: object, **options: object) -> object:
         try:
             connection = get_connection(*args, **options)
+            measure_requests(connection, pool)
             if time.monotonic() < released_at.get(connection, watched_at) + MAX_IDLE_SECONDS:
                 return connection
             try:
@@ -86,16 +89,25 @@ def is_unsent(error: BaseException | None) -> bool:
 
 def watch_publisher(connection: Any) -> None:
     """Watch the pools of a Kombu connection that only publishes, also those of its later channels. Accepts None."""
-    # With broker_write_url, the connection may go to another kind of broker.
-    if connection is None or connection.transport.driver_type != "redis":
+    if connection is None:
         return
-    transport = connection.transport
-    if "is_watched" not in vars(transport):
+    if "create_transport" not in vars(connection):
+        # Kombu replaces the transport before it repeats a publish.
+        create_transport = connection.create_transport
+        connection.create_transport = lambda: _watch_transport(create_transport())
+    _watch_transport(connection.transport)
+
+
+def _watch_transport(transport: Any) -> Any:
+    """Watch the channels of a transport, once. Return the transport."""
+    # With broker_write_url, the connection may go to another kind of broker.
+    if transport.driver_type == "redis" and "is_watched" not in vars(transport):
         transport.is_watched = True
         create_channel = transport.create_channel
         transport.create_channel = lambda owner: _watch_channel(create_channel(owner))
         for channel in list(transport.channels):
             _watch_channel(channel)
+    return transport
 
 
 def _watch_channel(channel: Any) -> Any:

@@ -71,6 +71,11 @@ def repeat_commands(client: Any, repeat: Repeater) -> Any:
     def create_pipeline(*args: object, **kwargs: object) -> object:
         pipeline = type(client).pipeline(client, *args, **kwargs)
         pipeline.execute = partial(execute_pipeline, pipeline, pipeline.execute)
+        if annotate := getattr(pipeline, "annotate_exception", None):
+            # Only the command and its key: redis-py takes seconds to quote a large result, at each attempt.
+            pipeline.annotate_exception = lambda error, number, words: annotate(
+                error, number, words[:2]
+            )
         return pipeline
 
     watch_pool(client.connection_pool, for_results=True)

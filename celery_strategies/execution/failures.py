@@ -14,6 +14,7 @@ from celery import Celery, Task, signals, states
 from celery.app.task import Context
 from celery.events.dispatcher import EventDispatcher
 from celery.exceptions import InvalidTaskError, NotRegistered, Reject, WorkerLostError
+from celery.utils.log import get_logger
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.utils.time import maybe_iso8601
 from celery.worker.request import Request
@@ -22,6 +23,7 @@ from kombu.transport.virtual.base import Message
 from kombu.utils.encoding import safe_repr, safe_str
 
 from celery_strategies.broker.constants import OPERATOR_RETRIES_PROPERTY
+from celery_strategies.broker.large_writes import MAX_REJECTIONS, TooLargeError
 from celery_strategies.broker.models import (
     Disposal,
     ExceptionDetails,
@@ -33,6 +35,8 @@ from celery_strategies.consumer.delivery import build_message
 from celery_strategies.errors import StrategiesError, truncate_line
 from celery_strategies.execution.requests import to_protocol_2, verify_body
 from celery_strategies.upstream.app import stores_results
+
+logger = get_logger(__name__)
 
 #: In characters.
 MAX_REASON_LENGTH = 1000
@@ -222,7 +226,12 @@ def report_failure(
 
     error = _build_exception(report, request.task)
     store_result = not task or not request.ignore_result or task.store_errors_even_if_ignored
-    backend.mark_as_failure(request.id, error, request=request, store_result=store_result)
+    try:
+        backend.mark_as_failure(request.id, error, request=request, store_result=store_result)
+    except TooLargeError as too_large:
+        if report.attempt < MAX_REJECTIONS:
+            raise
+        logger.error("Cannot call the errbacks of %s[%s]: %s", request.task, request.id, too_large)
     # For an unknown or invalid message, Celery has already sent task_unknown or task_rejected instead.
     if task and report.cause in (FailureCause.WORKER_LOST, FailureCause.ERROR):
         info = capture_exception(error)

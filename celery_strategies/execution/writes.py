@@ -2,7 +2,7 @@
 
 Celery would fail the job. The slot would then fetch and fail the next one, and so turn a backlog into failures. A slot
 that waits keeps its reservation and fetches nothing. A time limit ends the wait of a task that is still running. Code
-outside a slot, such as the main process, gets the error.
+outside a slot, such as the main process, gets the error. So does a write that is too large, which no wait would help.
 """
 
 from __future__ import annotations
@@ -14,20 +14,28 @@ from functools import partial
 from itertools import count
 from typing import Any, TypeVar
 
-from celery import Celery
+from celery import Celery, states
 from celery.app.defaults import DEFAULTS
 from celery.utils.log import get_logger
 from celery.worker import state
 from kombu.exceptions import OperationalError
+from kombu.utils.encoding import safe_repr
 
 from celery_strategies.broker.connection import is_read_only
 from celery_strategies.broker.idle_connections import is_unsent
+from celery_strategies.broker.large_writes import (
+    MAX_REJECTIONS,
+    TooLargeError,
+    Write,
+    current_write,
+)
 from celery_strategies.broker.refusals import (
     FULL,
     describe_outage,
     describe_refusal,
     repeat_commands,
 )
+from celery_strategies.errors import MAX_QUOTED_LENGTH, truncate_line
 from celery_strategies.execution import coroutines
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery, held_delivery
@@ -59,7 +67,53 @@ def repeat_write(
         write: Sends a command.
         disconnect: Closes the connection. After a failover, a new one reaches the new primary.
         describe: Returns a reason for the errors after which *write* is safe to repeat, and None for others.
+
+    Raises:
+        TooLargeError: Redis takes small writes, but not this one.
     """
+    # Celery's own retries lie between an outer and an inner call, so both count in the same place.
+    if (progress := current_write.get()) is not None:
+        return _repeat(partial(_attempt, write, progress), disconnect, describe)
+    progress = Write()
+    token = current_write.set(progress)
+    try:
+        return _repeat(partial(_attempt, write, progress), disconnect, describe)
+    except Exception as error:
+        # Also give the reason for a write that may not be repeated.
+        if progress.seems_too_large(_unwrap(error)):
+            raise progress.build_error(_unwrap(error)) from None
+        raise
+    finally:
+        current_write.reset(token)
+
+
+def _attempt(write: Callable[[], T], progress: Write) -> T:
+    """Call *write* once. Replace its error if it has often seemed too large."""
+    progress.size = 0
+    try:
+        return write()
+    except Exception as error:
+        if not progress.seems_too_large(_unwrap(error)):
+            raise
+        progress.rejections += 1
+        if progress.rejections < MAX_REJECTIONS:
+            raise
+        raise progress.build_error(_unwrap(error)) from None
+
+
+def _unwrap(error: BaseException | None) -> BaseException | None:
+    """Return the error inside Kombu's wrapper."""
+    while isinstance(error, OperationalError):
+        error = error.__cause__
+    return error
+
+
+def _repeat(
+    write: Callable[[], T],
+    disconnect: Callable[[], object] | None,
+    describe: Callable[[BaseException | None], str | None],
+) -> T:
+    """Call *write* until it succeeds, or raises an error for which the caller must not wait."""
     attempts = count()
     was_stopping = False
     while True:
@@ -68,9 +122,7 @@ def repeat_write(
         try:
             return write()
         except Exception as error:
-            cause: BaseException | None = error
-            while isinstance(cause, OperationalError):  # Kombu's wrapper.
-                cause = cause.__cause__
+            cause = _unwrap(error)
             if not (reason := describe(cause)):
                 raise
             if disconnect and is_read_only(cause):
@@ -163,9 +215,29 @@ def repeat_backend_writes(backend: Any) -> Any:
         # In the green pools, each slot that publishes would subscribe to the result, and keep that connection for good.
         # A job that waits for a result subscribes then, as in the other pools.
         backend.on_task_call = lambda *_: None
-    store_result = backend.store_result
-    # Unlike counting a chord's member, storing a state is also safe to repeat if its reply was lost.
-    backend.store_result = lambda *args, **kwargs: repeat_write(
-        partial(store_result, *args, **kwargs), describe=describe_outage
-    )
+    backend.store_result = partial(_store_result, backend.store_result)
     return backend
+
+
+def _store_result(
+    store: Callable[..., T],
+    /,
+    task_id: str,
+    result: object,
+    state: str,
+    *args: object,
+    **kwargs: object,
+) -> T:
+    """Store a job's state. An error that is too large is stored in short, so that Celery goes on to its errbacks."""
+    # Unlike counting a chord's member, storing a state is also safe to repeat if its reply was lost.
+    try:
+        return repeat_write(
+            partial(store, task_id, result, state, *args, **kwargs), describe=describe_outage
+        )
+    except TooLargeError as error:
+        if state not in states.EXCEPTION_STATES:
+            raise
+        if len(text := safe_repr(result)) > MAX_QUOTED_LENGTH:
+            result = TooLargeError(f"{error}. The job's error was {truncate_line(text)}")
+    # Without the traceback, and without the request, whose arguments result_extended would store.
+    return repeat_write(partial(store, task_id, result, state), describe=describe_outage)

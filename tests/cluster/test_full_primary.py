@@ -49,3 +49,26 @@ def test_a_chord_ends_once_the_primaries_have_room(
         assert app.backend.get_result(result.id) == [1, 2]
     finally:
         limit_memory(0)
+
+
+@pytest.mark.parametrize("is_published", [False, True])
+def test_a_write_that_is_too_large_for_a_primary_fails_its_job(
+    app, cluster, map_queues, make_worker, is_published
+):
+    map_queues(jobs="a")
+
+    @app.task(name="export", shared=False, ignore_result=False)
+    def export():
+        text = "x" * 20_000_000
+        return app.send_task("work", [text], argsrepr="").id if is_published else text
+
+    result = export.delay()
+    worker = make_worker()
+    try:
+        for primary in cluster.get_primaries():
+            primary.client.config_set("maxmemory", "16mb")
+        worker.drain()
+    finally:
+        for primary in cluster.get_primaries():
+            primary.client.config_set("maxmemory", 0)
+    assert "too large for Redis" in str(app.backend.get_result(result.id))
