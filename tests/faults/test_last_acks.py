@@ -8,7 +8,8 @@ import pytest
 
 from tests.faults.conftest import get_worker_keys
 from tests.support.stored import get_failure_reasons
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_exit, wait_until
+from tests.support.worker import GREEN_POOLS
 
 PROJECT = "tests.faults.project"
 POOLS = ["prefork", "threads", "solo", "asyncio", "gevent", "eventlet"]
@@ -22,8 +23,16 @@ def stop_in_outage(app, redis, broker, start_worker, log):
     """Return a stopping worker whose jobs have ended without Redis. A job's id says how it ends."""
 
     def stop(pool, jobs, lease=LONG_LEASE, signum=signal.SIGTERM, **settings):
+        # As on a stock worker, a green pool's heartbeat event that meets the outage would block the exit.
+        options = ["--without-heartbeat"] if pool in GREEN_POOLS else []
         worker = start_worker(
-            project=PROJECT, pool=pool, slots=2, strategies_lease=lease, **settings
+            "jobs",
+            *options,
+            project=PROJECT,
+            pool=pool,
+            slots=2,
+            strategies_lease=lease,
+            **settings,
         )
         for job in jobs:
             app.send_task("ends", (job,), task_id=job, ignore_result=job != "stored")
@@ -86,7 +95,8 @@ def test_a_cold_shutdown_ends_the_wait(stop_in_outage, pool, signum):
     worker = stop_in_outage(pool, jobs, signum=signal.SIGINT)
     for job in jobs:
         worker.wait_for_line(WAITING.format(job))
-    worker.end(signum)
+    worker.process.send_signal(signum)
+    wait_for_exit(worker.process)  # If a slot was still busy, the sidecar stays to settle its job.
 
 
 def test_a_worker_with_nothing_to_confirm_does_not_wait_for_its_lease(

@@ -302,10 +302,13 @@ class SlotPool(BasePool, Generic[Handle]):
             self.supervise()
             if not any(slot.is_alive() for slot in awaited):
                 give_up_at = min(give_up_at, time.monotonic() + SHORT_STOP_TIMEOUT)
+            elif hub is not None and not self.table.worker.terminating:
+                # Keeps Celery's heartbeat events going. Sending one blocks for as long as Redis is away.
+                hub.fire_timers()
+            if self.table.worker.stopped:
+                break  # A cold shutdown has overtaken this one.
             if time.monotonic() > give_up_at and not self._awaits_confirmation():
                 break
-            if hub is not None:
-                hub.fire_timers()  # Keeps Celery's heartbeat events going.
             time.sleep(0.02)
         coroutines.event_loop.stop()
         # Requeuing a job that still runs would double it. The sidecar does that when the process has exited.
