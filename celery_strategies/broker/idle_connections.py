@@ -10,21 +10,40 @@ nodes are watched in every process.
 
 from __future__ import annotations
 
+import threading
 import time
+from collections.abc import Container
+from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from redis.exceptions import ConnectionError as RedisConnectionError
 
+from celery_strategies.broker.large_writes import measure_requests
+
 #: Seconds after which an unused connection is not trusted. The usual NATs forget one after four minutes or more.
 MAX_IDLE_SECONDS = 60
+#: How many slots keep their connections when another is refused one. Other clients may take each one that is closed.
+KEEPING_SLOTS = 2
+
+
+@dataclass
+class _ResultUse:
+    """The pool over which a thread has last reached its result backend, and when."""
+
+    pool: Any
+    at: float
+
 
 #: The watched redis-py pools of this process, by their ``id()``.
 _pools = WeakValueDictionary[int, Any]()
+#: By thread id. Only ``_thread`` keeps an entry alive, so it ends with its thread, or with the greenlet of its job.
+_result_uses = WeakValueDictionary[int, _ResultUse]()
+_thread = threading.local()
 
 
-def watch_pool(pool: Any) -> Any:
-    """Make a redis-py pool replace its idle connections, once. Return the pool."""
+def watch_pool(pool: Any, *, for_results: bool = False) -> Any:
+    """Make a redis-py pool replace its idle connections and measure its requests, once. Return the pool."""
     if id(pool) in _pools:
         return pool
     _pools[id(pool)] = pool
@@ -36,6 +55,7 @@ def watch_pool(pool: Any) -> Any:
     def get_fresh_connection(*args: object, **options: object) -> object:
         try:
             connection = get_connection(*args, **options)
+            measure_requests(connection, pool)
             if time.monotonic() < released_at.get(connection, watched_at) + MAX_IDLE_SECONDS:
                 return connection
             try:
@@ -46,12 +66,14 @@ def watch_pool(pool: Any) -> Any:
                 raise
         except RedisConnectionError as error:
             vars(error)["is_unsent"] = True
-            close_unused_connections()  # Celery and Kombu may try again for some time before they raise.
+            make_room_for_thread()  # Celery and Kombu may try again for some time before they raise.
             raise
         return connection
 
     def release_and_note(connection: object) -> None:
         released_at[connection] = time.monotonic()
+        if for_results:
+            _thread.use = _result_uses[threading.get_ident()] = _ResultUse(pool, time.monotonic())
         release(connection)
         close_sentinels(pool)
 
@@ -67,16 +89,25 @@ def is_unsent(error: BaseException | None) -> bool:
 
 def watch_publisher(connection: Any) -> None:
     """Watch the pools of a Kombu connection that only publishes, also those of its later channels. Accepts None."""
-    # With broker_write_url, the connection may go to another kind of broker.
-    if connection is None or connection.transport.driver_type != "redis":
+    if connection is None:
         return
-    transport = connection.transport
-    if "is_watched" not in vars(transport):
+    if "create_transport" not in vars(connection):
+        # Kombu replaces the transport before it repeats a publish.
+        create_transport = connection.create_transport
+        connection.create_transport = lambda: _watch_transport(create_transport())
+    _watch_transport(connection.transport)
+
+
+def _watch_transport(transport: Any) -> Any:
+    """Watch the channels of a transport, once. Return the transport."""
+    # With broker_write_url, the connection may go to another kind of broker.
+    if transport.driver_type == "redis" and "is_watched" not in vars(transport):
         transport.is_watched = True
         create_channel = transport.create_channel
         transport.create_channel = lambda owner: _watch_channel(create_channel(owner))
         for channel in list(transport.channels):
             _watch_channel(channel)
+    return transport
 
 
 def _watch_channel(channel: Any) -> Any:
@@ -87,11 +118,22 @@ def _watch_channel(channel: Any) -> Any:
     return channel
 
 
-def close_unused_connections() -> None:
+def make_room_for_thread() -> None:
+    """Close the unused connections for a thread that is refused one, except those of two other threads for results."""
+    _thread.use = None
+    uses = filter(None, (reference() for reference in _result_uses.valuerefs()))
+    newest_first = sorted(uses, key=lambda use: -use.at)
+    # An idle connection would be replaced before its next use anyway.
+    pools = [use.pool for use in newest_first if time.monotonic() < use.at + MAX_IDLE_SECONDS]
+    close_unused_connections(except_for=pools[:KEEPING_SLOTS])
+
+
+def close_unused_connections(except_for: Container[object] = ()) -> None:
     """Close the connections of the watched pools that no call is using now."""
     # Unlike iteration, valuerefs() is safe while other threads add pools.
     for reference in _pools.valuerefs():
-        if pool := reference():
+        pool = reference()
+        if pool is not None and pool not in except_for:
             pool.disconnect(inuse_connections=False)
 
 

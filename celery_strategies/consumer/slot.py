@@ -6,12 +6,17 @@ import math
 import os
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, ConnectionLost
-from celery_strategies.broker.idle_connections import close_unused_connections
+from celery_strategies.broker.idle_connections import (
+    KEEPING_SLOTS,
+    close_unused_connections,
+    make_room_for_thread,
+)
 from celery_strategies.broker.models import DeliveryTag, QueueSpec, Reservation
-from celery_strategies.broker.pool import StorePool, is_short
+from celery_strategies.broker.pool import SPARE_SECONDS, StorePool, is_short
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.ipc.table import Phase
@@ -21,8 +26,6 @@ T = TypeVar("T")
 
 #: Seconds between two attempts while Redis is unreachable or refuses a call.
 RETRY_DELAY = 0.1
-#: Seconds for which a stopping worker retries its last acks. After that, other workers recover the jobs.
-FINAL_ACK_TIMEOUT = 5
 #: Seconds after the end of a job from which an idle slot checks that Redis still knows of it.
 RECHECK_DELAY = 5
 
@@ -83,7 +86,7 @@ class Slot:
         state.call_number += 1
         self._fetched_at = time.monotonic()
         had_job = self.table.phases[self.index] >= Phase.FETCHED
-        if is_short(worker):
+        if self._must_make_room():
             close_unused_connections()
         store = self.stores.get(for_job=had_job or is_woken)
         try:
@@ -143,24 +146,42 @@ class Slot:
         *has_started* is for a job whose phase no longer shows that it has started.
 
         Raises:
-            ConnectionLost: The worker is stopping. For a job that has started, only after ``FINAL_ACK_TIMEOUT``.
+            ConnectionLost: The worker is stopping. For a job that has started, only after trying for a lease.
         """
-        deadline = math.inf
         while True:
             try:
                 store = self.stores.get()
                 try:
-                    return operation(store)
+                    result = operation(store)
                 finally:
                     self.stores.put(store)
             except REDIS_ERRORS as error:
-                if self.table.worker.stopping and deadline == math.inf:
-                    has_started |= self.table.phases[self.index] >= Phase.RUNNING
-                    deadline = time.monotonic() + (FINAL_ACK_TIMEOUT if has_started else 0)
-                if time.monotonic() >= deadline or self._is_orphan():
+                if not self._may_retry(has_started):
                     raise ConnectionLost(str(error)) from error
                 self.on_redis_error(error)
                 self.sleep(RETRY_DELAY)
+            else:
+                self.state.unconfirmed_since = 0
+                return result
+
+    def _may_retry(self, has_started: bool) -> bool:
+        """Return whether to repeat a call that has just failed."""
+        if self._is_orphan():
+            return False
+        if not self.table.worker.stopping:
+            return True
+        if has_started or self.table.phases[self.index] >= Phase.RUNNING:
+            self.context.note_unconfirmed(self.index)
+        return self.context.awaits_confirmation(self.index)
+
+    def send_last_ack(self) -> None:
+        """Stop a worker that has only this slot, and send the pending ack. A pool does that as it reaps the slot."""
+        self.table.worker.stopping = True
+        if tag := self.pending_ack:
+            with suppress(ConnectionLost):
+                self.call_with_retry(
+                    lambda store: store.ack(tag, stats_entry=self.state.stats_entry)
+                )
 
     def on_redis_error(self, error: Exception) -> None:
         """Tell the sidecar about a failed call, and log the reason, at most once a minute for each worker."""
@@ -174,12 +195,28 @@ class Slot:
             close_unused_connections()
 
     def on_connect_failed(self) -> None:
-        """Close this process's unused connections for a job that cannot connect, and have the other slots do so too.
+        """Close this process's unused connections for a job that cannot connect, and have other slots do so too.
 
         Redis may be at its limit. If each slot kept what it has while it waits for one more, none would go on.
         """
         self.table.worker.connect_failed_at = time.monotonic()
-        self._give_up_connections()
+        if self.is_child_process:
+            self._give_up_connections()
+        else:
+            make_room_for_thread()
+
+    def _must_make_room(self) -> bool:
+        """Return whether the slot must give up its connections because another part of the worker is refused one."""
+        worker = self.table.worker
+        if not is_short(worker):
+            return False
+        if time.monotonic() < worker.disconnected_at + SPARE_SECONDS:
+            return True  # Without the sidecar, all slots would lose their jobs.
+        if not self.is_child_process:
+            return False  # The refused slot is in this process, and has made room itself.
+        # A pool that has shrunk may lack the first indexes.
+        earlier_slots = sum(phase != Phase.UNUSED for phase in self.table.phases[: self.index])
+        return earlier_slots >= KEEPING_SLOTS
 
     def _give_up_connections(self) -> None:
         close_unused_connections()
@@ -209,7 +246,7 @@ class Slot:
         needs_recheck = self._fetched_at < self._job_ended_at + RECHECK_DELAY <= time.monotonic()
         if has_failed_over or needs_recheck or self.should_stop:
             return True
-        if is_short(self.table.worker):
+        if self._must_make_room():
             self._give_up_connections()
         self.stores.keep_alive()
         return False
