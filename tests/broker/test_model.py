@@ -35,6 +35,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import editing, queries
+from celery_strategies.broker.operations import store as operator_operations
 from celery_strategies.broker.operations.browse import MessageReader, StoredJob
 from celery_strategies.broker.operations.editing import Edit, apply_edits, cancel_jobs, split_edits
 from celery_strategies.broker.scripts import load_library, load_script
@@ -103,6 +104,7 @@ def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
         base, "load_library", lambda names: use_simulated_clock(load_library(names))
     )
     for module in (
+        operator_operations,
         queue_operations,
         reservation_operations,
         unique_operations,
@@ -650,10 +652,17 @@ class RandomRun(LongJobSimulation):
         queue = self.draw_queue()
         self.store.return_jobs()
         queued = self.model.select(State.QUEUED, queue)
-        jobs = [job for job in queued if job.eta <= self.model.now and not job.saved_state]
+        jobs = [job for job in queued if not self.is_spared(job)]
         self.record_purge(
             jobs, self.store.purge_backlog(queue, batch_size=self.random.randint(1, 3))
         )
+
+    def is_spared(self, job: Job) -> bool:
+        """Return whether a purge keeps a job. The model does not follow which due jobs return to Kombu's list."""
+        if job.saved_state or job.eta > self.model.now:
+            return True
+        record = self.locate(job).record if job.eta else None
+        return record is not None and "was_scheduled" in record.fields
 
     def purge_tenant(self) -> None:
         """Delete a tenant's jobs just after limits have unblocked their first waiters."""

@@ -43,6 +43,8 @@ class Job:
     #: When the app has published the job, or its chain.
     published_at: float = field(init=False)
     due_at: float = 0
+    #: Whether a worker has run before the job was due. If a slot has scheduled it, a purge spares it.
+    may_be_scheduled: bool = False
     next_step: Job | None = None
     is_retry: bool = False
     #: For a job that is still there, or not yet: it runs, has failed, is a later step, or no worker has seen it.
@@ -122,7 +124,7 @@ class Model:
     def publish(self, job: Job, countdown: float = 0) -> None:
         job.state = "pending"
         job.due_at = time.time() + countdown
-        job.is_superseded = False
+        job.is_superseded = job.may_be_scheduled = False
         if job not in self.jobs:
             self.jobs.append(job)
 

@@ -418,11 +418,14 @@ class Lifecycle(RuleBasedStateMachine):
         with self.app.connection_for_write() as connection:
             queue = self.app.amqp.queues["jobs"].bind(connection.default_channel)
             if call == "purge":
-                assert queue.purge() == len(jobs)
+                count = queue.purge()
             else:
                 queue.declare()
                 queue.delete()
                 self.is_queue_deleted = True
+        listed = set(map(describe, self.list_jobs())) if self.worker else ()
+        jobs = [job for job in jobs if not (job.may_be_scheduled and describe(job) in listed)]
+        assert call == "delete" or count == len(jobs)
         for job in jobs:
             self.model.jobs.remove(job)
         if call == "delete" and not self.worker:
@@ -435,6 +438,8 @@ class Lifecycle(RuleBasedStateMachine):
         self.clock.advance(0.01)
         if self.worker:
             self.worker.drain()
+            for job in self.model.select({}, "pending"):
+                job.may_be_scheduled |= not job.is_due
         self.read_signals()
         self.follow_revoked_messages()
         self.follow_deleted_queue()

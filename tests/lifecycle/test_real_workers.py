@@ -222,7 +222,8 @@ def test_a_second_terminate_does_not_interrupt_a_job_again(app, start, stock, he
     assert sorted(log.wait(4)) == ["SIGTERM", "a", "a done", "a revoked"]
 
 
-def test_a_revoked_running_job_can_fail(app, shared_worker, stock, held, gate, log):
+def test_a_revoked_running_job_can_fail(app, start, stock, held, gate, log):
+    start(stock=stock)
     job = held("a", "raise", link_error=[app.tasks["work"].si("errback")]).delay()
     log.wait(1)
     revoke(app, job.id)

@@ -34,7 +34,7 @@ class TaskWithCleanup(Task):
     def after_return(self, status, value, task_id, args, kwargs, einfo):
         """Write the call to a file beside the job's gate."""
         with Path(args[1]).with_name("after_return").open("a") as file:
-            file.write(f"{self.request.args[0]} {status}\n")
+            file.write(f"{args[0]} {status}\n")
 
 
 @app.task(name="held", base=TaskWithCleanup, bind=True, ignore_result=False)

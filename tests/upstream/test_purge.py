@@ -132,7 +132,7 @@ REMOVALS = {"purge": lambda app: app.control.purge(), "Queue.purge": purge_entit
 
 @pytest.mark.parametrize("has_tenants", [False, True])
 @pytest.mark.parametrize("offset", ["+00:00", "+00:01", "Z", ""])
-def test_a_purge_spares_only_the_jobs_whose_eta_is_ahead(
+def test_a_purge_spares_a_new_job_only_if_its_eta_is_ahead(
     app, clock, make_worker, send, log, has_tenants, offset
 ):
     app.conf.strategies_fair_share = has_tenants
@@ -179,7 +179,7 @@ def test_reminders_are_spared_beside_a_busy_worker_and_deleted_without_one(
 
 @pytest.mark.parametrize("removal", REMOVALS)
 @pytest.mark.parametrize("fair_share", [False, True])
-def test_a_job_with_an_eta_stays_although_it_is_due_or_no_slot_has_seen_it(
+def test_a_job_with_an_eta_stays_if_it_is_not_due_or_a_slot_has_scheduled_it(
     app, clock, send, log, make_worker, removal, fair_share
 ):
     app.conf.broker_transport_options = {"global_keyprefix": "app:"}
@@ -193,7 +193,9 @@ def test_a_job_with_an_eta_stays_although_it_is_due_or_no_slot_has_seen_it(
         send("flood", tenant="acme")
         send(name, countdown=5, tenant="acme")
         send("flood", priority=3)
+    send("flood", countdown=1)
     clock.advance(2)
+    worker.run_sidecar()
     REMOVALS[removal](app)
     worker.finish()
     worker.run_for(clock, 4)
@@ -212,12 +214,14 @@ def test_a_purge_gets_past_more_reminders_than_fit_in_a_batch(app, send, make_wo
     assert Client(app).get_backlog("jobs").total == 300
 
 
-def test_an_ordered_retry_stays_first_in_its_group(app, clock, send, log, make_worker):
+@pytest.mark.parametrize("seconds", [0, 1])
+def test_an_ordered_retry_stays_first_in_its_group(app, clock, send, log, make_worker, seconds):
     worker = make_worker(strategies_group_mode="fifo")
     group = {"headers": {"group_key": "acme"}}
     send("retried", "jobs", "again", 1, **group)
     send("behind", **group)
     worker.drain()
+    clock.advance(seconds)
     assert app.control.purge() == 1
     send("later", **group)
     worker.run_for(clock, 1)

@@ -270,7 +270,7 @@ def test_revoked_jobs_are_reported_after_the_last_ack_and_before_the_next_job(
     send("last")
     worker.control("revoke", task_id=list("abc"))
     seen = []
-    receiver.side_effect = lambda **_: seen.append((log.read(), get_records(redis, "running")))
+    receiver.side_effect = lambda _: seen.append((log.read(), get_records(redis, "running")))
     while worker.step():
         pass
     assert seen == [(["first"], [])] * 3

@@ -130,7 +130,7 @@ class OperatorStore(Store):
         priorities: Collection[int] = ALL_PRIORITIES,
         batch_size: int = PURGE_BATCH_SIZE,
     ) -> int:
-        """Like :meth:`purge`, but spare the jobs that are not due, and those that have yielded or backed off."""
+        """Like :meth:`purge`, but spare the jobs that a stock worker would hold: see ``purge_backlog.lua``."""
         now_ms = time.time() * 1000  # A job that comes due during a long purge is spared too.
         total = 0
         for _ in range(MAX_PURGE_PASSES):

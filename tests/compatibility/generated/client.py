@@ -162,12 +162,7 @@ class Run:
         published_at = time.monotonic()
         self._build(self.program.workflow).delay()
         if self.program.stop:
-            self.stop = self.program.stop
-            self._wait_until_idle()
-            self._make_calls("during")
-            self.is_late = self._has_deadline() and time.monotonic() > published_at + self.deadline
-            self.stop = None
-            Path(self.gate).touch()
+            self._make_calls_at_stop(until=published_at + self.deadline)
         self._wait_until_idle()
         self._make_calls("after")
         if not self.is_consuming:
@@ -176,6 +171,20 @@ class Run:
             Path(f"{task_id}.abandoned").touch()
         if any(call.signal for call in self.program.calls):
             control("forget_signals")
+
+    def _make_calls_at_stop(self, until: float) -> None:
+        """Make the calls of the moment "during". The subject's time limit or ETA does not pass before *until*."""
+        self.stop = "scheduled" if self.program.stop == "due" else self.program.stop
+        self._wait_until_idle()
+        if self.program.stop == "due":
+            self._fill_slots()
+            self.stop = "backlog"
+            self.is_late = time.monotonic() > until
+            time.sleep(self.deadline)  # Until the ETA has passed.
+        self._make_calls("during")
+        self.is_late |= self._has_deadline() and time.monotonic() > until
+        self.stop = None
+        Path(self.gate).touch()
 
     def _has_deadline(self) -> bool:
         endings = {job.name: job.ending for job in self.program.workflow.jobs}
@@ -204,6 +213,7 @@ class Run:
             "soft time limit": {"soft_time_limit": limit},
             "hard time limit": {"time_limit": limit},
             "scheduled": {"countdown": self.deadline},
+            "due": {"countdown": self.deadline},
         }
         for name in (*job.options, job.ending, stop):
             signature.set(task_id=task_id, **options.get(name, {}))

@@ -38,6 +38,7 @@ STOPS = {
     "running": "while {} runs",
     "scheduled": "while {} waits for its ETA",
     "backlog": "while all slots are busy",
+    "due": "when {} has waited for its ETA, and now finds all slots busy",
 }
 Moment = Literal["before", "during", "after"]
 
@@ -153,7 +154,7 @@ class Program:
         if self.stop and not self.get_calls("during"):
             yield replace(self, stop=None)
         needed = {call.job for call in self.calls if call.job}
-        if self.stop in ("running", "scheduled"):
+        if self.stop not in (None, "backlog"):
             needed.add(self.subject)
         for workflow in dict.fromkeys(self.workflow.simplify()):
             if needed <= {job.name for job in workflow.jobs}:
@@ -184,7 +185,9 @@ def draw_program(seed: int) -> Program:
     program = Program(workflow, tuple(dict.fromkeys(calls)), subject=subject)
     if not program.get_calls("during"):
         return program
-    [stop] = rng.choices(list(STOPS), (6, 1, 3))
+    # A stock worker has passed a due job on to its pool, where a revoke may or may not reach it.
+    only_purges = all(call.method == "purge" for call in calls)
+    [stop] = rng.choices(list(STOPS), (1, 1, 4, 2) if only_purges else (6, 1, 3, 0))
     return replace(program, stop=stop)
 
 

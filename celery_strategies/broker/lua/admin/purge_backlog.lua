@@ -1,5 +1,7 @@
--- Delete a batch of a queue's waiting jobs, but spare those that a stock worker would hold: the jobs whose ETA or
--- debounce delay is still ahead, and those that have yielded or backed off. Their unique keys stay too.
+-- Delete a batch of a queue's waiting jobs, but spare those that a stock worker would hold, with their unique keys:
+--   jobs whose ETA or debounce delay is still ahead
+--   jobs that a worker has scheduled, and that have come due since
+--   jobs that have yielded or backed off
 -- ARGV: prefix, queue, the caller's time (Unix ms), batch size, then where to look, which is one of:
 --   'list', priority
 --   'subqueues', priority, the lowest score to read in the first subqueue, subqueue, ...
@@ -47,13 +49,18 @@ local function is_ahead(eta)
   return not eta_ms or eta_ms > now_ms
 end
 
--- Return whether a decoded message must stay.
-local function is_spared(envelope)
-  if is_set(envelope.headers.eta) and is_ahead(envelope.headers.eta) then
+-- Return whether a job must stay, given its decoded message and its record. That is empty for Kombu's list.
+local function is_spared(envelope, job)
+  local eta = envelope.headers.eta
+  local due_at = tonumber(envelope.properties[constants.DUE_AT_PROPERTY])
+  if is_set(eta) and (job.was_scheduled or is_ahead(eta)) then
+    return true
+  elseif due_at and (job.was_scheduled or 1000 * due_at > now_ms) then
+    return true
+  elseif job.properties and has_started(messages.decode(job.properties)) then
     return true
   end
-  local due_at = tonumber(envelope.properties[constants.DUE_AT_PROPERTY]) or 0
-  return 1000 * due_at > now_ms or has_started(envelope.properties)
+  return has_started(envelope.properties)
 end
 
 -- Delete a job that has left its place. One from Kombu's list has no record.
@@ -72,7 +79,7 @@ local function purge_list()
   local message = commands.call_list('RPOP', list)
   while message do
     local envelope = decode(message)
-    if is_spared(envelope) then
+    if is_spared(envelope, {}) then
       redis.call('LPUSH', list, message)
     else
       local claim = envelope[constants.UNIQUE_FIELD]
@@ -92,7 +99,7 @@ local function purge_subqueue(subqueue, lowest)
     end
     local job = jobs.get(ref) or { ref = ref, state = models.RecordState.QUEUED }
     local envelope = decode(jobs.get_message(job))
-    if not is_spared(envelope) and not (job.properties and has_started(messages.decode(job.properties))) then
+    if not is_spared(envelope, job) then
       subqueues.remove({ ref = ref, queue = queue, priority = priority, subqueue = subqueue })
       if job.state == models.RecordState.QUEUED then -- Otherwise keys were changed from outside.
         delete(job)

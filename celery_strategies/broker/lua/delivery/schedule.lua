@@ -20,6 +20,9 @@ end
 local job = reservations.get_job(reservation)
 local keeps_position = placement == models.Placement.KEEP_POSITION
 local until_ms = math.ceil(clock.precise_ms + delay_ms)
+if job and keeps_position then
+  job.was_scheduled = true -- Other jobs get this when they come due, which keeps their records small until then.
+end
 if job and (settlement.hand_over(job) or keeps_position and settlement.suspend(reservation, job, until_ms)) then
   job = nil
 end

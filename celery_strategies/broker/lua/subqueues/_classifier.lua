@@ -198,6 +198,7 @@ function classifier.enqueue_due(job, for_kombu)
   else
     budget.spend(message)
     job.unsorted = is_plain or nil
+    job.was_scheduled = true
     subqueues.push(job, tenant, { due = not is_ordered, weight = weight })
     local plan = read_plan(tenant, envelope, options, nil, true)
     if plan then
