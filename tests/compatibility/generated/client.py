@@ -26,8 +26,8 @@ from tests.compatibility.generated.programs import Call, Canvas, Job, Moment, Pr
 from tests.compatibility.generated.project import QUEUE, SERVICE_QUEUE, SHORT_DELAY, app
 from tests.support.waiting import wait_until
 
-#: The seconds of a time limit or an ETA within which a program must make its calls. It doubles if that is too short.
-FIRST_DEADLINE = 0.8
+#: The seconds of a time limit or an ETA within which a program must make its calls. A late run takes the next.
+DEADLINES = (0.8, 2, 5, 15)
 PRIORITY = 3
 
 
@@ -151,7 +151,7 @@ class Run:
         self.is_consuming = True
         #: The program's stop, while the run is there.
         self.stop: str | None = None
-        #: Whether the subject's time limit or ETA may have passed before the calls were made.
+        #: Whether a time limit or an ETA may have passed too early, because the machine is slow.
         self.is_late = False
         self.replies: list[str] = []
 
@@ -171,6 +171,13 @@ class Run:
             Path(f"{task_id}.abandoned").touch()
         if any(call.signal for call in self.program.calls):
             control("forget_signals")
+        self.is_late |= any(map(self._has_timed_out_early, self.program.workflow.jobs))
+
+    def _has_timed_out_early(self, job: Job) -> bool:
+        """Return whether a job's time limit has passed before its function was called."""
+        seen = self.monitor.seen[self.prefix + job.name]
+        has_run = any(text.startswith("run ") for text in seen)
+        return "time limit" in job.ending and "event task-started" in seen and not has_run
 
     def _make_calls_at_stop(self, until: float) -> None:
         """Make the calls of the moment "during". The subject's time limit or ETA does not pass before *until*."""
@@ -181,6 +188,8 @@ class Run:
             self.stop = "backlog"
             self.is_late = time.monotonic() > until
             time.sleep(self.deadline)  # Until the ETA has passed.
+            scheduled = f"strategies:{{{QUEUE}}}:scheduled"
+            wait_until(lambda: not self.monitor.broker.exists(scheduled), "the job is due")
         self._make_calls("during")
         self.is_late |= self._has_deadline() and time.monotonic() > until
         self.stop = None
@@ -204,14 +213,17 @@ class Run:
         task_id = self.prefix + job.name
         stop = self.program.stop if task_id == self.subject_id else None
         task = app.tasks[project.get_task_name(job.options)]
-        signature = task.si(job.ending, self.gate if stop == "running" else None, job.on_signal)
-        limit = self.deadline if stop == "running" else FIRST_DEADLINE
+        signature = task.s(
+            ending=job.ending,
+            gate=self.gate if stop == "running" else None,
+            on_signal=job.on_signal,
+        )
         options = {
             "countdown": {"countdown": SHORT_DELAY},
             "priority": {"priority": PRIORITY},
             "expire": {"expires": -1},
-            "soft time limit": {"soft_time_limit": limit},
-            "hard time limit": {"time_limit": limit},
+            "soft time limit": {"soft_time_limit": self.deadline},
+            "hard time limit": {"time_limit": self.deadline},
             "scheduled": {"countdown": self.deadline},
             "due": {"countdown": self.deadline},
         }
@@ -263,8 +275,9 @@ class Run:
 
     def _add_consumer(self) -> None:
         """Note which jobs have run without a consumer, and let the others run."""
-        started = [name for name, seen in self._get_seen().items() if "task_prerun" in seen]
-        self.replies.append(f"started before add_consumer(): {', '.join(started)}")
+        for seen in self._get_seen().values():
+            if "task_prerun" in seen:
+                seen.append("started before add_consumer()")
         control("add_consumer", queue=QUEUE)
         self.is_consuming = True
         self._wait_until_idle()
@@ -292,8 +305,7 @@ class Run:
 
 
 def run_program(monitor: Monitor, program: Program) -> Run:
-    deadline = FIRST_DEADLINE
-    while True:
+    for deadline in DEADLINES:
         run = Run(monitor, program, deadline)
         try:
             run.execute()
@@ -301,7 +313,7 @@ def run_program(monitor: Monitor, program: Program) -> Run:
             raise RuntimeError(f"Cannot finish {run.prefix}:\n{program}") from error
         if not run.is_late:
             return run
-        deadline *= 2
+    raise RuntimeError(f"Cannot make the calls within {DEADLINES[-1]} s:\n{program}")
 
 
 def main() -> None:

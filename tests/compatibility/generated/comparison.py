@@ -109,6 +109,7 @@ class Comparison(NamedTuple):
             return None
         for again in self.stock.run([program] * (STOCK_RUNS - 1)):
             if not find_unlisted(self.config, program, again, ours):
+                print(f"Stock Celery varies ({self.config}):\n{Finding(program, differences)}\n")
                 return None
         return Finding(program, differences)
 

@@ -17,6 +17,10 @@ Observation: TypeAlias = dict[str, list[str]]
 
 RECEIVED = ("task_received", "event task-received")
 REVOKED = ("task_revoked", "event task-revoked")
+ONE_RUN = (
+    *("published follow", *RECEIVED, "task_prerun", "task_success", "task_postrun SUCCESS"),
+    *("event task-started", "event task-succeeded", "state SUCCESS"),
+)
 
 
 @dataclass
@@ -59,10 +63,6 @@ class Mismatch:
         for entries, entry in found:
             entries.remove(entry)
 
-    def accept_all(self) -> None:
-        self.only_stock.clear()
-        self.only_ours.clear()
-
 
 def excuse_prefetching(mismatch: Mismatch) -> None:
     program = mismatch.program
@@ -73,37 +73,35 @@ def excuse_prefetching(mismatch: Mismatch) -> None:
         mismatch.accept(stock=RECEIVED)
     for call in calls:
         mismatch.accept((f"{call}: terminate: {program.subject}",), (f"{call}: terminate: tasks",))
-    if any(call.method == "cancel_consumer" for call in calls):
-        mismatch.accept(("started before",), ("started before",))
-        if len(program.calls) > 1:  # The other call finds a job that the stock worker has run.
-            mismatch.accept_all()
+    if mismatch.name == program.subject and any(call.method == "cancel_consumer" for call in calls):
+        mismatch.accept(stock=("started before add_consumer()",))
 
 
 def excuse_prompt_revoke(mismatch: Mismatch) -> None:
     if mismatch.name in mismatch.discarded_jobs:
         mismatch.accept(("task_revoked expired",), ("task_revoked",))
-    order = [call.method for call in mismatch.program.calls]
-    if order == ["revoke", "purge"] and mismatch.program.stop == "backlog":
-        if mismatch.name in mismatch.discarded_jobs:
-            mismatch.accept(ours=REVOKED)
-        for count in range(len(mismatch.stock)) if mismatch.discarded_jobs else ():
-            mismatch.accept((f"purge(): {count + 1}",), (f"purge(): {count}",))
+    if [call.method for call in mismatch.program.calls] != ["revoke", "purge"]:
+        return
+    purged = {
+        job for job in mismatch.discarded_jobs if "event task-revoked" not in mismatch.stock[job]
+    }
+    if mismatch.name in purged:
+        mismatch.accept(ours=REVOKED)
+    for count in range(len(mismatch.stock)) if purged else ():
+        mismatch.accept((f"purge(): {count + 1}",), (f"purge(): {count}",))
 
 
 def excuse_ended_workflow(mismatch: Mismatch) -> None:
-    if not mismatch.discarded_jobs:
-        return
-    if mismatch.name in mismatch.discarded_jobs:
+    job, _, role = mismatch.name.partition(".")
+    discarded = mismatch.discarded_jobs
+    later_steps = set().union(*map(mismatch.program.workflow.find_later_steps, discarded))
+    if job in discarded | later_steps and role != "errback":
         mismatch.accept(("state PENDING",), ("state REVOKED",))
-    owner, _, role = mismatch.name.partition(".")
-    if mismatch.stock[owner] != ["state PENDING NoneType"] and role != "callback":
-        return
-    mismatch.accept(("state PENDING",), ("state REVOKED",))
-    if "state FAILURE ChordError" in mismatch.ours[owner]:
+    if job in later_steps and mismatch.stock[job] == ["state PENDING NoneType"]:
         mismatch.accept(("state PENDING",), ("state FAILURE ChordError",))
         mismatch.accept(ours=("inline errback ChordError",))
         if role == "errback":
-            mismatch.accept_all()
+            mismatch.accept(("state PENDING",), ONE_RUN)
 
 
 def excuse_dropped_retry(mismatch: Mismatch) -> None:
@@ -140,8 +138,8 @@ ACCEPTED = [
         excuse_prompt_revoke,
     ),
     Difference(
-        "When a revoked job is discarded, it and its later steps become `REVOKED`, even with `ignore_result`. "
-        "A chord that waits for those steps fails.",
+        "When a revoked job is discarded, its later steps become `REVOKED`, and a chord that waits for them fails. "
+        "`REVOKED` may be stored despite `ignore_result`.",
         "Stock Celery leaves them `PENDING`, so `get()` never returns.",
         excuse_ended_workflow,
     ),

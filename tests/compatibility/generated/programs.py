@@ -76,6 +76,9 @@ class Job:
     def jobs(self) -> list[Job]:
         return [self]
 
+    def find_later_steps(self, name: str) -> set[str]:
+        return set()
+
     def simplify(self) -> Iterator[Job]:
         if self.options:
             yield replace(self, options=())
@@ -102,6 +105,17 @@ class Canvas:
     @property
     def jobs(self) -> list[Job]:
         return [job for part in self.parts for job in part.jobs]
+
+    def find_later_steps(self, name: str) -> set[str]:
+        """Return the names of the jobs that wait for a job, directly or not."""
+        for index, part in enumerate(self.parts):
+            if name in map(str, part.jobs):
+                rest = self.parts[index + 1 :]
+                waiting = {"chain": rest, "group": (), "chord": rest[-1:]}[self.kind]
+                return part.find_later_steps(name) | {
+                    job.name for step in waiting for job in step.jobs
+                }
+        return set()
 
     def simplify(self) -> Iterator[Job | Canvas]:
         yield from self.parts
@@ -188,6 +202,9 @@ def draw_program(seed: int) -> Program:
     # A stock worker has passed a due job on to its pool, where a revoke may or may not reach it.
     only_purges = all(call.method == "purge" for call in calls)
     [stop] = rng.choices(list(STOPS), (1, 1, 4, 2) if only_purges else (6, 1, 3, 0))
+    if stop == "scheduled" and (cancel := Call("during", "cancel_consumer")) in calls:
+        # Only a stock worker runs the job then, so another call would not find the same job on both sides.
+        return replace(program, calls=(cancel,), stop=stop)
     return replace(program, stop=stop)
 
 

@@ -83,10 +83,12 @@ elif not _arguments["stock"]:
     app.conf.imports = ["celery_strategies"]
 
 
-def run_job(task: Task, ending: str, gate: str | None = None, on_signal: str | None = None) -> Any:
+def run_job(
+    task: Task, *results: object, ending: str, gate: str | None, on_signal: str | None
+) -> Any:
     """Wait at a gate, if there is one, and end. Only the first run does either."""
     task_id = task.request.id
-    note(task_id, f"run retries={task.request.retries}")
+    note(task_id, f"run with {results} after {task.request.retries} retries")
     first_run = Path(f"{task_id}.started")
     if first_run.exists():
         return end(task, ending) if ending == "retry too often" else "again"
@@ -148,7 +150,7 @@ def end(task: Task, ending: str) -> Any:
             time.sleep(60)
         case "crash":
             os.kill(os.getpid(), signal.SIGKILL)
-    return "done"
+    return task.request.id.partition("-")[2]  # The job's name, for its next step.
 
 
 def get_task_name(options: Iterable[str]) -> str:
