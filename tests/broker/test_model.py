@@ -652,16 +652,16 @@ class RandomRun(LongJobSimulation):
         queue = self.draw_queue()
         self.store.return_jobs()
         queued = self.model.select(State.QUEUED, queue)
-        jobs = [job for job in queued if not self.is_spared(job)]
-        self.record_purge(
-            jobs, self.store.purge_backlog(queue, batch_size=self.random.randint(1, 3))
-        )
+        jobs = [job for job in queued if job.eta <= self.model.now and not job.saved_state]
+        # These stay unless the backlog is older. The model does not follow which jobs have been sorted or fetched.
+        undecided = [job for job in jobs if job.eta and self.was_scheduled(job)]
+        deleted = self.store.purge_backlog(queue, batch_size=self.random.randint(1, 3))
+        left = {name for name, _ in self.store.take_snapshot().messages}
+        spared = [job for job in undecided if job.name in left]
+        self.record_purge([job for job in jobs if job not in spared], deleted)
 
-    def is_spared(self, job: Job) -> bool:
-        """Return whether a purge keeps a job. The model does not follow which due jobs return to Kombu's list."""
-        if job.saved_state or job.eta > self.model.now:
-            return True
-        record = self.locate(job).record if job.eta else None
+    def was_scheduled(self, job: Job) -> bool:
+        record = self.locate(job).record
         return record is not None and "was_scheduled" in record.fields
 
     def purge_tenant(self) -> None:

@@ -351,10 +351,10 @@ COMPARISON_MUTATIONS = {
         "mark_running(job, models.CancelReason.CANCELLED)",
     ),
     "purge-spares-overdue-jobs": Mutation(
-        "broker/lua/admin/purge_backlog.lua", "job.was_scheduled or is_ahead(eta)", "true"
+        "broker/lua/admin/purge_backlog.lua", "is_held or is_ahead(eta)", "true"
     ),
     "purge-deletes-due-reminders": Mutation(
-        "broker/lua/admin/purge_backlog.lua", "job.was_scheduled or is_ahead(eta)", "is_ahead(eta)"
+        "broker/lua/admin/purge_backlog.lua", "is_held or is_ahead(eta)", "is_ahead(eta)"
     ),
 }
 MUTATIONS |= LIFECYCLE_MUTATIONS | COMPARISON_MUTATIONS

@@ -11,7 +11,7 @@ from datetime import datetime, timezone
 import pytest
 from kombu import Connection, Queue
 
-from celery_strategies import Backoff, Client, debounce, unique
+from celery_strategies import Backoff, Client, JobSelector, debounce, unique
 from tests.support.waiting import wait_until
 from tests.support.worker import project_environment
 
@@ -146,6 +146,25 @@ def test_a_purge_spares_a_new_job_only_if_its_eta_is_ahead(
     clock.advance(601)
     worker.drain()
     assert log.read() == ["ahead"]
+
+
+def test_a_purge_deletes_the_due_jobs_that_only_fair_share_has_reached(
+    app, clock, make_worker, send, log
+):
+    worker = make_worker(strategies_fair_share=True)
+    send("reminder", tenant="bolt", countdown=2)
+    for _ in range(9):
+        send("export", "jobs", "work", 1, tenant="acme")
+    send("flood flood flood", tenant="bolt", countdown=2)
+    worker.drain()
+    worker.finish()
+    worker.drain()
+    assert len(Client(app).list_jobs(JobSelector(states=["scheduled"])).jobs) == 4
+    worker.run_for(clock, 3)
+    assert app.control.purge() == 7 + 3
+    worker.finish()
+    worker.drain()
+    assert log.read() == ["export", "export", "reminder"]
 
 
 def test_a_purge_spares_a_job_whose_eta_it_cannot_read(app, make_worker, send):

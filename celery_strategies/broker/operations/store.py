@@ -154,10 +154,17 @@ class OperatorStore(Store):
                 yield deleted
         for priority in ALL_PRIORITIES:
             index = self.scan_items("ZSCAN", self.keys.subqueues(queue, priority))
-            for page in batched((subqueue for subqueue, _ in index), PAGE_SIZE):
+            pages = list(batched((subqueue for subqueue, _ in index), PAGE_SIZE))
+            arrivals = [
+                self.run_script("find_oldest_arrival", queue, priority, *page) for page in pages
+            ]
+            oldest = min(filter(None, arrivals), default=None)
+            for page in pages:
                 lowest = b"-inf"
                 while page:
-                    deleted, done, lowest = run(batch_size, "subqueues", priority, lowest, *page)
+                    deleted, done, lowest = run(
+                        batch_size, "subqueues", priority, lowest, oldest, *page
+                    )
                     del page[:done]
                     yield deleted
 

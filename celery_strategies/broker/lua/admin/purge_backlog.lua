@@ -1,10 +1,12 @@
 -- Delete a batch of a queue's waiting jobs, but spare those that a stock worker would hold, with their unique keys:
 --   jobs whose ETA or debounce delay is still ahead
---   jobs that a worker has scheduled, and that have come due since
+--   jobs that a worker has scheduled, and that have come due since. But fair share also schedules jobs that a stock
+--     worker would not have reached, so they must have arrived before the backlog: see find_oldest_arrival.lua.
 --   jobs that have yielded or backed off
 -- ARGV: prefix, queue, the caller's time (Unix ms), batch size, then where to look, which is one of:
 --   'list', priority
---   'subqueues', priority, the lowest score to read in the first subqueue, subqueue, ...
+--   'subqueues', priority, the lowest score to read in the first subqueue, the backlog's oldest arrival (optional),
+--     subqueue, ...
 -- Returns: {jobs deleted, jobs read}, or for 'subqueues' {jobs deleted, subqueues done, the next lowest score}
 -- Safe to repeat: each call deletes only jobs that the purge covers.
 local budget = require('budget')
@@ -18,7 +20,8 @@ local now_ms = tonumber(ARGV[3])
 local batch_size = tonumber(ARGV[4])
 local place = ARGV[5]
 local priority = ARGV[6]
-local FIRST_SUBQUEUE = 8
+local oldest_arrival = tonumber(ARGV[8]) or math.huge
+local FIRST_SUBQUEUE = 9
 
 local deleted = 0
 local read = 0
@@ -53,9 +56,10 @@ end
 local function is_spared(envelope, job)
   local eta = envelope.headers.eta
   local due_at = tonumber(envelope.properties[constants.DUE_AT_PROPERTY])
-  if is_set(eta) and (job.was_scheduled or is_ahead(eta)) then
+  local is_held = job.was_scheduled and (tonumber(job.arrival) or 0) < oldest_arrival
+  if is_set(eta) and (is_held or is_ahead(eta)) then
     return true
-  elseif due_at and (job.was_scheduled or 1000 * due_at > now_ms) then
+  elseif due_at and (is_held or 1000 * due_at > now_ms) then
     return true
   elseif job.properties and has_started(messages.decode(job.properties)) then
     return true
