@@ -33,7 +33,7 @@ class TooLargeError(OperationalError):
 
 
 @dataclass
-class Write:
+class Attempts:
     """What is known about the attempts to store one result, or to publish one job."""
 
     #: The bytes of the last attempt's request if it was large, or else 0, and its redis-py pool.
@@ -67,13 +67,14 @@ class Write:
             limit = "the socket timeout"
         elif not _is_cut_off(cause):
             limit = "maxmemory"
+        verb = "is" if self.rejections >= MAX_REJECTIONS else "has failed, and may be"
         return TooLargeError(
-            f"a write of {self.size / 1e6:.1f} MB is too large for Redis. Keep large results and arguments "
+            f"a write of {self.size / 1e6:.1f} MB {verb} too large for Redis. Keep large results and arguments "
             f"elsewhere, or raise {limit}"
         )
 
 
-current_write = ContextVar[Write | None]("current_write", default=None)
+current_write = ContextVar[Attempts | None]("current_write", default=None)
 
 
 def measure_requests(connection: Any, pool: Any) -> None:

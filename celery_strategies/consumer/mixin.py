@@ -207,19 +207,28 @@ class StrategyConsumerMixin(ConsumerMixin):
         if is_starting:
             slot.set_phase(Phase.IDLE)
             has_worked = False
-        elif slot.table.worker.has_unreported_jobs and self._report_next_job():
-            has_worked = True
         else:
-            has_worked = self._deliver_next()
+            has_worked = self._report_or_deliver()
         if not has_worked:
             self._on_slot_idle()
         return has_worked
 
-    def _deliver_next(self) -> bool:
-        """Fetch a job, which acks the previous one, and settle it. Return False if the slot has to wait for work."""
+    def _report_or_deliver(self) -> bool:
+        """Report a job that has ended outside a slot, or else deliver the next. Return False if there is neither."""
+        if self._slot.table.worker.has_unreported_jobs:
+            # A fetch from no queue acks the previous job, which frees its limits, and shows that the slot isn't stuck.
+            # It returns a job only after a lost reply or a failover.
+            if self._deliver_next((), "priority"):
+                return True
+            if self._report_next_job():
+                return True
+        return self._deliver_next(*self._order_queues())
+
+    def _deliver_next(self, queues: Sequence[QueueSpec], strategy: Strategy) -> bool:
+        """Fetch a job, which acks the previous one, and settle it. Return False if there is none."""
         slot = self._slot
         previous_ack = slot.last_ack
-        reservation = slot.fetch(*self._order_queues())
+        reservation = slot.fetch(queues, strategy)
         if reservation is None:
             return False
         delivery = self._create_delivery(slot, reservation)
@@ -269,9 +278,6 @@ class StrategyConsumerMixin(ConsumerMixin):
         """Claim and report one failed or cancelled job of the worker's queues, and return whether that was done."""
         slot = self._slot
         context = self._slot.context
-        # A fetch from no queue acks the previous job, which frees its limits, and shows that the slot isn't stuck.
-        if slot.fetch((), "priority"):
-            return False  # Redis has a job for this slot already, whose reply was lost.
         slot.table.worker.has_unreported_jobs = False
         claim_ms = int(context.settings.short_lease * 1000)
         with slot.stores.acquire() as store:

@@ -294,6 +294,7 @@ class TaskDelivery(Delivery):
         finally:
             if self.cancel_state is CancelState.JOB_CANCELLED:
                 call_after_return(self.request.task, self.request.task.request)
+                self.slot.state.cleaned_up_job = self.reservation.tag.fetched_at_us
 
     # Cancelling
 
@@ -324,8 +325,8 @@ class TaskDelivery(Delivery):
             case CancelReason.REVOKED:
                 self.cancel_state = CancelState.RETRY_REVOKED
             case None:
-                self.cancel_state = CancelState.TOO_LATE
                 result = publish()
+                self.cancel_state = CancelState.SUCCESSOR_PUBLISHED
         self.has_retried = True
         return result
 
@@ -334,7 +335,7 @@ class TaskDelivery(Delivery):
         if self.check_cancelled(will_publish=True) is CancelReason.CANCELLED:
             self.cancel_state = CancelState.JOB_CANCELLED
             raise Ignore("the job was cancelled")
-        self.cancel_state = CancelState.TOO_LATE
+        self.cancel_state = CancelState.SUCCESSOR_PUBLISHED
 
     def _apply_cancel(self, error: BaseException | None) -> None:
         """Keep a cancelled job, whose function has just ended, from failing and from starting its next steps."""

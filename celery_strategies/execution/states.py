@@ -26,8 +26,8 @@ class CancelState(Enum):
 
     #: Nothing so far.
     NONE = auto()
-    #: The job was allowed to publish its retry or its replacement. A cancel now concerns that.
-    TOO_LATE = auto()
+    #: The job has published its retry, or is publishing its replacement. A cancel now concerns that.
+    SUCCESSOR_PUBLISHED = auto()
     #: The job ends as cancelled, whatever its function raises or returns.
     JOB_CANCELLED = auto()
     #: The job is cancelled, but has succeeded. It keeps its result, and its next steps don't start.

@@ -25,8 +25,8 @@ from celery_strategies.broker.connection import is_read_only
 from celery_strategies.broker.idle_connections import is_unsent
 from celery_strategies.broker.large_writes import (
     MAX_REJECTIONS,
+    Attempts,
     TooLargeError,
-    Write,
     current_write,
 )
 from celery_strategies.broker.refusals import (
@@ -72,33 +72,33 @@ def repeat_write(
         TooLargeError: Redis takes small writes, but not this one.
     """
     # Celery's own retries lie between an outer and an inner call, so both count in the same place.
-    if (progress := current_write.get()) is not None:
-        return _repeat(partial(_attempt, write, progress), disconnect, describe)
-    progress = Write()
-    token = current_write.set(progress)
+    if (attempts := current_write.get()) is not None:
+        return _repeat(partial(_attempt, write, attempts), disconnect, describe)
+    attempts = Attempts()
+    token = current_write.set(attempts)
     try:
-        return _repeat(partial(_attempt, write, progress), disconnect, describe)
+        return _repeat(partial(_attempt, write, attempts), disconnect, describe)
     except Exception as error:
         # Also give the reason for a write that may not be repeated.
-        if progress.seems_too_large(_unwrap(error)):
-            raise progress.build_error(_unwrap(error)) from None
+        if attempts.seems_too_large(_unwrap(error)):
+            raise attempts.build_error(_unwrap(error)) from None
         raise
     finally:
         current_write.reset(token)
 
 
-def _attempt(write: Callable[[], T], progress: Write) -> T:
+def _attempt(write: Callable[[], T], attempts: Attempts) -> T:
     """Call *write* once. Replace its error if it has often seemed too large."""
-    progress.size = 0
+    attempts.size = 0
     try:
         return write()
     except Exception as error:
-        if not progress.seems_too_large(_unwrap(error)):
+        if not attempts.seems_too_large(_unwrap(error)):
             raise
-        progress.rejections += 1
-        if progress.rejections < MAX_REJECTIONS:
+        attempts.rejections += 1
+        if attempts.rejections < MAX_REJECTIONS:
             raise
-        raise progress.build_error(_unwrap(error)) from None
+        raise attempts.build_error(_unwrap(error)) from None
 
 
 def _unwrap(error: BaseException | None) -> BaseException | None:

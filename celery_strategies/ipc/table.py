@@ -160,9 +160,11 @@ class SlotState(SharedStruct):
     #: The job for which the soft time limit signal was last sent.
     soft_timeout_job: int
     #: The job to which the main process last sent SIGTERM.
-    terminated_job: int
+    sigterm_job: int
     #: The last job that the main process has signalled, and reported as revoked.
-    revoked_job: int
+    terminated_job: int
+    #: The last cancelled job for which the slot has called ``after_return``.
+    cleaned_up_job: int
     #: Whether the slot must stop after its current job.
     should_stop: bool
     #: Since when a stopping worker has failed to tell Redis how the job has ended, or 0.

@@ -93,7 +93,7 @@ def test_a_cancelled_job_that_meets_its_time_limit_ends_as_cancelled(
 @pytest.mark.parametrize(
     ("pool", "ending"),
     [(pool, "return") for pool in ("prefork", "gevent", "eventlet", "asyncio")]
-    + [("prefork", "ignore SIGTERM")],
+    + [("prefork", "ignore SIGTERM"), ("prefork", "exit at SIGTERM")],
 )
 def test_a_job_that_is_cancelled_by_force_cleans_up_once(
     shared_worker, client, held, gate, log, pool, ending

@@ -41,6 +41,8 @@ class TaskWithCleanup(Task):
 def held(task, name, gate, ending="return"):
     if ending == "ignore SIGTERM":
         signal.signal(signal.SIGTERM, lambda *_: write("SIGTERM"))
+    elif ending == "exit at SIGTERM":
+        signal.signal(signal.SIGTERM, lambda *_: os._exit(1))
     write(name)
     wait_until(Path(gate).exists, timeout=60)
     return end(task, name, ending)

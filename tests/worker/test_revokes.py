@@ -294,3 +294,19 @@ def test_explain_says_that_a_revoked_job_runs_on(app, make_worker, command):
     assert "it ends as usual and its next steps start" in " ".join(
         command(f"explain {job.id}").split()
     )
+
+
+def test_a_report_does_not_repeat_a_job_whose_ack_a_failover_has_lost(
+    redis, send, make_worker, log
+):
+    worker = make_worker()
+    send("a", task="late")
+    worker.step()
+    replica = {key: redis.client.dump(key) for key in redis.client.keys("strategies:*")}
+    send("b")
+    worker.step()
+    for key, value in replica.items():
+        redis.client.restore(key, 0, value, replace=True)
+    worker.control("revoke", task_id="other")
+    worker.drain()
+    assert log.read() == ["a", "a done", "b"]

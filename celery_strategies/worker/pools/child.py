@@ -108,7 +108,7 @@ class Child:
                 if signum == signal.SIGUSR1:
                     self.state.soft_timeout_job = job_id
                 elif signum == signal.SIGTERM:
-                    self.state.terminated_job = job_id
+                    self.state.sigterm_job = job_id
                 self.send_signal(signum, to_group=to_group)
             if self.is_alive():
                 os.kill(pid, signal.SIGCONT)

@@ -226,7 +226,7 @@ class ProcessPool(SlotPool[Child]):
         for child in list(self.slots.values()):
             if child.process.pid == pid:
                 if is_revoking.get():
-                    child.state.revoked_job = child.job_id
+                    child.state.terminated_job = child.job_id
                 child.signal_job(child.job_id, signal or TERM_SIGNAL)
 
     # Exited children
@@ -304,10 +304,8 @@ class ProcessPool(SlotPool[Child]):
         if self._was_ended_by_shutdown(child, request):
             return
         request.on_failure(capture_exception(Terminated(-child.sent_signal[child.job_id])))
-        was_killed = (
-            child.process.exitcode < 0
-        )  # A child that could handle the signal has cleaned up.
-        if was_killed and self._check_cancelled(child) is CancelReason.CANCELLED:
+        needs_cleanup = child.state.cleaned_up_job != child.job_id
+        if needs_cleanup and self._check_cancelled(child) is CancelReason.CANCELLED:
             call_after_return(request.task, upstream.get_context(request))
 
     def _check_cancelled(self, child: Child) -> CancelReason | None:
@@ -384,7 +382,9 @@ class ProcessPool(SlotPool[Child]):
         """Return whether a cold shutdown has ended a child's job, for which Celery records no failure."""
         was_signalled = child.job_id in child.sent_signal and child.exceeded_time_limit is None
         is_cold = was_signalled or worker_state.should_terminate
-        is_revoked = child.state.revoked_job == child.job_id or request.id in worker_state.revoked
+        is_revoked = (
+            child.state.terminated_job == child.job_id or request.id in worker_state.revoked
+        )
         return bool(self.table.worker.stopping and is_cold and not is_revoked)
 
     def on_terminate(self) -> None:

@@ -76,7 +76,7 @@ class ProcessDelivery(TaskDelivery):
 
     @property
     def is_terminated(self) -> bool:
-        return self.slot.state.revoked_job == self.slot.state.job
+        return self.slot.state.terminated_job == self.slot.state.job
 
     def run(self, trace: Trace, flush_events: Callable[[], None]) -> None:
         """Run the job. The main process supervises it from a copy of its message, and so needs no Redis for that."""
@@ -132,7 +132,7 @@ class ProcessConsumer(TaskConsumer):
         Process managers send SIGTERM to all processes of a worker, in any order, and mean a warm shutdown.
         """
         slot = self.slot
-        if self.delivery is not None and slot.state.terminated_job == slot.state.job:
+        if self.delivery is not None and slot.state.sigterm_job == slot.state.job:
             exit_now(signum, frame)
         slot.state.should_stop = True
         slot.context.slot_wakeup.notify(slot.table.count_slots())
