@@ -60,6 +60,9 @@ from celery_strategies.upstream.broker import run_callbacks
 
 logger = logging.getLogger(__name__)
 
+#: Reports go before jobs for this many seconds. Then jobs go first for as long, so that a mass revoke stalls no queue.
+REPORT_TURN = 1
+
 
 class KombuDelivery(Delivery):
     """A delivery to the callbacks of a Kombu consumer."""
@@ -156,6 +159,9 @@ class StrategyConsumerMixin(ConsumerMixin):
     _slot: Slot
     _create_delivery: Callable[[Slot, Reservation], Delivery] = KombuDelivery
     _should_stop = False
+    #: The seconds that reports have used of their turn, and the end of the jobs' turn by ``time.monotonic()``.
+    _report_time = 0.0
+    _jobs_first_until = 0.0
 
     @property
     def should_stop(self) -> bool:
@@ -207,22 +213,29 @@ class StrategyConsumerMixin(ConsumerMixin):
         if is_starting:
             slot.set_phase(Phase.IDLE)
             has_worked = False
-        else:
+        elif slot.table.worker.has_unreported_jobs:
             has_worked = self._report_or_deliver()
+        else:
+            has_worked = self._deliver_next(*self._order_queues())
         if not has_worked:
             self._on_slot_idle()
         return has_worked
 
     def _report_or_deliver(self) -> bool:
         """Report a job that has ended outside a slot, or else deliver the next. Return False if there is neither."""
-        if self._slot.table.worker.has_unreported_jobs:
-            # A fetch from no queue acks the previous job, which frees its limits, and shows that the slot isn't stuck.
-            # It returns a job only after a lost reply or a failover.
-            if self._deliver_next((), "priority"):
-                return True
-            if self._report_next_job():
-                return True
-        return self._deliver_next(*self._order_queues())
+        started_at = time.monotonic()
+        queues, strategy = self._order_queues()
+        # Even a fetch from no queue acks the previous job, which frees its limits, and shows that the slot isn't stuck.
+        if self._deliver_next(queues if started_at < self._jobs_first_until else (), strategy):
+            return True
+        if not self._report_next_job():
+            self._report_time = 0
+            return self._deliver_next(queues, strategy)
+        self._report_time += time.monotonic() - started_at
+        if self._report_time >= REPORT_TURN:
+            self._report_time = 0
+            self._jobs_first_until = time.monotonic() + REPORT_TURN
+        return True
 
     def _deliver_next(self, queues: Sequence[QueueSpec], strategy: Strategy) -> bool:
         """Fetch a job, which acks the previous one, and settle it. Return False if there is none."""

@@ -342,8 +342,7 @@ class TaskDelivery(Delivery):
         if error is None and self.cancel_state is not CancelState.JOB_CANCELLED:
             self._stop_workflow_if_cancelled()
             return
-        # The pools end a job with SystemExit, GreenletExit or gevent's Timeout. Those must reach the pool.
-        is_exit = not isinstance(error, Exception | None)
+        is_exit = is_raised_by_pool(error)
         if is_exit and not self.is_terminated:
             return
         if (
@@ -543,6 +542,13 @@ class TaskDelivery(Delivery):
         if self.raised is not None or self._reported is not None:
             drop_tracebacks(self.raised, self._reported)
             self.raised = self._reported = None
+
+
+def is_raised_by_pool(error: BaseException | None) -> bool:
+    """Return whether a pool ends a job with this exception, such as ``GreenletExit``. It must reach that pool."""
+    if type(error) is SystemExit:
+        return upstream.is_terminating()  # Otherwise the task has called sys.exit().
+    return not isinstance(error, Exception | None)
 
 
 def find_delivery(task_id: object) -> TaskDelivery | None:

@@ -56,7 +56,7 @@ def wait_for_state(app, task_id, state):
 @pytest.mark.parametrize(
     ("pool", "ending"),
     [(pool, ending) for pool in POOLS for ending in ("return", "raise", "retry", "replace")]
-    + [("prefork", "crash"), ("prefork", "checkpoint")],
+    + [("prefork", ending) for ending in ("crash", "exit", "checkpoint")],
 )
 def test_a_cancelled_job_starts_nothing_however_it_ends(
     app, shared_worker, client, held, gate, send, log, pool, ending

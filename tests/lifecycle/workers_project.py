@@ -25,6 +25,8 @@ def end(task, name, ending):
             from celery_strategies import checkpoint  # Stock workers load this module too.
 
             checkpoint()
+        case "exit":
+            raise SystemExit(1)
         case "crash":
             os.kill(os.getpid(), signal.SIGKILL)
     return write(f"{name} done")

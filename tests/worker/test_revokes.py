@@ -259,8 +259,15 @@ def test_a_revoked_job_does_not_keep_a_deleted_queue(app, redis, send, make_work
     assert not redis.client.exists("strategies:records", "strategies:{jobs}:state")
 
 
+@pytest.fixture
+def loop_clock(clock, monkeypatch):
+    """The clock, which also times the turns of reports and jobs."""
+    monkeypatch.setattr("celery_strategies.consumer.mixin.time", Mock(monotonic=clock.time))
+    return clock
+
+
 def test_revoked_jobs_are_reported_after_the_last_ack_and_before_the_next_job(
-    app, redis, send, make_worker, log, receiver
+    loop_clock, redis, send, make_worker, log, receiver
 ):
     worker = make_worker()
     send("first")
@@ -310,3 +317,21 @@ def test_a_report_does_not_repeat_a_job_whose_ack_a_failover_has_lost(
     worker.control("revoke", task_id="other")
     worker.drain()
     assert log.read() == ["a", "a done", "b"]
+
+
+def test_slow_reports_take_turns_with_jobs(loop_clock, send, make_worker, log, receiver):
+    worker = make_worker()
+    for name in "abcdef":
+        send(name, task_id=name)
+    worker.control("revoke", task_id=list("abcdef"))
+    send("first second")
+    jobs_done = []
+
+    def clean_up(_):
+        jobs_done.append(len(log.read()))
+        loop_clock.advance(0.4)
+
+    receiver.side_effect = clean_up
+    while worker.step():
+        pass
+    assert jobs_done == [0, 0, 0, 2, 2, 2]
