@@ -659,8 +659,8 @@ class Client:
 
         Args:
             selector: The jobs to cancel. Finished jobs are not considered, and those of task protocol 1 are skipped.
-            terminate: Also end running jobs by force, as `revoke(terminate=True)` does, and wait up to five seconds
-                for that. A prefork process that still runs its job then gets SIGKILL. This needs remote control, and a
+            terminate: Also end running jobs by force, and wait up to five seconds for that.
+                A prefork process that still runs its job then gets SIGKILL. This needs remote control, and a
                 pool other than `threads` and `solo`.
             dry_run: Count the jobs, and change none.
             on_progress: Called now and then with the number of jobs cancelled so far.

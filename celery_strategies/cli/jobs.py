@@ -169,7 +169,7 @@ def _format_row(job: Job, now: float, with_arguments: bool) -> tuple[str | None,
         note = None
     elif job.state in (JobState.RUNNING, JobState.SUCCEEDED):
         note = f"on {job.worker or 'a stock worker'}"
-        note += "; revoked: stops at its next checkpoint" if job.is_revoked else ""
+        note += "; revoked: stops at its next checkpoint, if any" if job.is_revoked else ""
     elif job.is_revoked or job.has_expired(now):
         note = f"{'revoked' if job.is_revoked else 'expired'}: will not run"
     elif job.has_yielded:

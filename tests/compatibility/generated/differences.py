@@ -126,21 +126,22 @@ class Difference(NamedTuple):
 
 ACCEPTED = [
     Difference(
-        "A job stays in Redis until it starts, even if it has an ETA. Until then, no `task_received` is sent, "
-        "`cancel_consumer` holds it back, and [a purge can delete it](../operate/lifecycle.md#what-each-call-does).",
+        "A job stays in Redis until it starts, even if it has an ETA. Until then, no `task_received` is sent, and "
+        "`cancel_consumer` holds it back. A [purge](../operate/jobs.md#purge-or-delete-a-queue) also deletes the few "
+        "jobs without an ETA that a stock worker would have prefetched.",
         "Nothing is prefetched, so that any free slot can take the job.",
         excuse_prefetching,
     ),
     Difference(
-        "A waiting job leaves its queue as soon as you revoke it. It's reported as revoked, even if it would have "
-        "expired or been purged before its turn.",
+        "A waiting job usually leaves its queue as soon as you revoke it. It's reported as revoked, even if it "
+        "would have expired or been purged before its turn.",
         "A revoke must outlast a deploy, and free the job's memory.",
         excuse_prompt_revoke,
     ),
     Difference(
         "When a revoked job is discarded, its later steps become `REVOKED`, and a chord that waits for them fails. "
         "`REVOKED` may be stored despite `ignore_result`.",
-        "Stock Celery leaves them `PENDING`, so `get()` never returns.",
+        "Stock Celery leaves those steps `PENDING`, so `get()` never returns.",
         excuse_ended_workflow,
     ),
     Difference(
@@ -150,7 +151,7 @@ ACCEPTED = [
     ),
     Difference(
         "With gevent, a terminated job sends no `task-succeeded` event.",
-        "It hasn't succeeded.",
+        "Stock Celery sends one, although the job hasn't succeeded.",
         excuse_killed_greenlet,
     ),
 ]
