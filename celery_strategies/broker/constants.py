@@ -34,8 +34,8 @@ SENT_AT_HEADER = "fair_sent"
 DUE_AT_PROPERTY = "due_at"
 #: The message property with a job's latest runs. See ``EarlierRuns``.
 EARLIER_RUNS_PROPERTY = "earlier_runs"
-#: How many runs that property has at most.
-MAX_RUNS = 10
+#: How many runs that property has at most. In an outage, a whole backlog may retry, and must still fit into Redis.
+MAX_RUNS = 3
 #: The message property with the id of a job's workflow. See ``publishing/workflows.py``.
 WORKFLOW_PROPERTY = "workflow_id"
 #: The message property with what a job has saved. See ``Checkpoint``.
@@ -159,13 +159,11 @@ MIN_FAILED_BYTES = 500_000
 MAX_FAILED_BYTES = 50_000_000
 #: The default on a server that does not tell its ``maxmemory``. The smallest hosted plans have 25 MB.
 FALLBACK_FAILED_BYTES = 2_500_000
-#: Above this share of ``maxmemory``, finished jobs are dropped, and backlogs are not sorted: see ``_room.lua``.
+#: Above this share of ``maxmemory``, finished jobs are dropped: see ``_retention.lua``.
 NEARLY_FULL = 0.8
 
 # The bounds of one script call
 
-#: A fetch sorts a list of up to this many messages completely. It leaves most of a longer one to the sidecar.
-SMALL_BACKLOG = 100
 #: The reservations of a stopped or dead worker that one call settles.
 UNREGISTER_BATCH_SIZE = 25
 #: The jobs that one call deletes in a purge.

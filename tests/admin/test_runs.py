@@ -43,26 +43,31 @@ def test_the_story_holds_across_all_kinds_of_retry(app, client, make_worker, clo
     clock.advance(7)
     worker = make_worker()
     worker.run_for(clock, 10, interval=5)
-    assert client.get_job("a").runs[-1].error == "KeyError: 'vat'"
-    assert client.retry(JobSelector(ids=["a"])).changed
-    assert (client.get_job("a").attempts, client.get_job("a").last_error) == (4, "KeyError: 'vat'")
-    worker.run_for(clock, 5, interval=5)
     job = client.get_job("a")
     assert tell(job) == [
         (1, "retried", "OSError: no reply"),
         (2, "requeued", None),
         (3, "backed off", None),
         (4, "failed", "KeyError: 'vat'"),
+    ]
+    assert [run.wait for run in job.runs] == pytest.approx([7, 1, 0, 5], abs=0.05)
+    assert f"2.0 s {worker.name} failed KeyError: 'vat'" in " ".join(command("explain a").split())
+    assert json.loads(command("explain a --json"))["job"]["runs"][0]["outcome"] == "retried"
+    assert client.retry(JobSelector(ids=["a"])).changed
+    assert (client.get_job("a").attempts, client.get_job("a").last_error) == (4, "KeyError: 'vat'")
+    worker.run_for(clock, 5, interval=5)
+    job = client.get_job("a")
+    assert tell(job) == [
+        (3, "backed off", None),
+        (4, "failed", None),
         (5, "retried", "OSError: no reply"),
         (6, "succeeded", None),
     ]
-    assert [run.wait for run in job.runs] == pytest.approx([7, 1, 0, 5, 0, 1], abs=0.05)
-    assert [run.run_time for run in job.runs] == pytest.approx([2] * 6, abs=0.05)
+    assert [run.wait for run in job.runs] == pytest.approx([0, 5, 0, 1], abs=0.05)
+    assert [run.run_time for run in job.runs] == pytest.approx([2] * 4, abs=0.05)
     assert {run.worker for run in job.runs} == {worker.name}
     assert (job.attempts, job.started_at) == (6, job.runs[-1].started_at)
     assert (job.first_sent_at, job.run_time) == pytest.approx((published_at, 2), abs=0.05)
-    assert f"2.0 s {worker.name} failed KeyError: 'vat'" in " ".join(command("explain a").split())
-    assert json.loads(command("explain a --json"))["job"]["runs"][0]["outcome"] == "retried"
 
 
 @pytest.mark.parametrize(("task", "outcomes"), [("late", "lost running"), ("work", "lost")])
@@ -107,7 +112,7 @@ def test_yields_are_runs_of_one_attempt(app, client, make_worker, send, clock, m
     make_worker(strategies_lease=60).drain()
     job = client.get_job("a")
     assert tell(job) == [
-        *[(1, "yielded", None)] * (min(pages, MAX_RUNS) - 1),
+        *[(1, "yielded", None)] * min(pages - 1, MAX_RUNS),
         (1, "succeeded", None),
     ]
     assert (job.attempts, job.run_time) == pytest.approx((1, pages), abs=0.05)
@@ -130,8 +135,8 @@ def test_a_thousand_attempts_take_bounded_room(app, redis, client, make_worker, 
 
     poll.apply_async(task_id="a")
     make_worker().drain()
-    assert max(sizes) < sizes[0] + 3500
-    assert [run.attempt for run in client.get_job("a").runs] == list(range(1002 - MAX_RUNS, 1002))
+    assert max(sizes) < sizes[0] + 800
+    assert [run.attempt for run in client.get_job("a").runs] == list(range(1001 - MAX_RUNS, 1002))
 
 
 @pytest.mark.parametrize(
@@ -189,8 +194,15 @@ class TestReturnValue:
             Client(app).get_return_value("a")
 
 
-def test_errors_that_differ_only_in_an_objects_address_are_stored_once():
+def test_a_retry_carries_its_count_its_latest_runs_and_only_the_last_error():
     runs = EarlierRuns.read({})
-    for number in range(5):
-        runs = runs.add(number, 1, "worker", "retried", f"<Connection at 0x7f3{number}>: refused")
-    assert str(runs.as_properties()).count("refused") == 1
+    for number in range(1, 9):
+        runs = runs.add(number, 1, "worker", "retried", f"request {number} was refused")
+    runs = runs.add(9, 1, "worker", "yielded")
+    carried = EarlierRuns.read({"properties": runs.as_properties()})
+    assert carried.attempts == 8
+    assert [(run.started_at, run.error) for run in carried.runs] == [
+        (7, None),
+        (8, "request 8 was refused"),
+        (9, None),
+    ]

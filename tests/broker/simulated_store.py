@@ -13,6 +13,7 @@ from celery_strategies.broker.constants import ID_SEPARATOR
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.scripts import Script
 from celery_strategies.testing.clock import extend_short_expiries
+from tests.support.packing import PRELUDE
 
 # One script, because a round trip for each key after each step would take most of the test's time.
 SNAPSHOT_SCRIPT = r"""
@@ -33,6 +34,9 @@ for _, ref in ipairs(redis.call('HKEYS', root .. 'records')) do
   local queue = root .. '{' .. job.queue .. '}:'
   records[ref], references[ref] = job, 0
   expect(redis.call('HEXISTS', root .. 'messages', ref) == 1, ref, 'has no message')
+  local stored = redis.call('HGET', root .. 'messages', ref) or ''
+  local is_packed = stored == packing.pack(read_message(root .. 'messages', ref), ref:match('^%Z*'))
+  expect(job.state == 'running' or is_packed, ref, 'is', job.state, 'but not packed')
   expected[root .. 'repeats ' .. ref] = ref:find('%z')
   if job.failure and not job.superseded then
     expected[root .. 'failed_ids ' .. (job.subqueue or ''):match('^[^' .. ARGV[3] .. ']*') .. '\0' .. ref] = true
@@ -56,7 +60,7 @@ local function refer(key, ref, state, place)
   if job then
     references[ref] = references[ref] + 1
     expect(job.state == state, ref, 'is', job.state, 'but in', key)
-    add(place or key, redis.call('HGET', root .. 'messages', ref) or '')
+    add(place or key, read_message(root .. 'messages', ref))
   end
   return job or {}
 end
@@ -215,7 +219,7 @@ class SimulatedStore(OperatorStore):
         """Read Redis, and check that records, references and indexes agree."""
         arguments = (self.keys.prefix, self.keys.root, ID_SEPARATOR)
         problems, *fields = json.loads(
-            self.connection.execute("EVAL", SNAPSHOT_SCRIPT, 0, *arguments)
+            self.connection.execute("EVAL", PRELUDE + SNAPSHOT_SCRIPT, 0, *arguments)
         )
         assert not problems, f"the records are inconsistent: {problems}"
         return Snapshot(*fields)

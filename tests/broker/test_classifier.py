@@ -12,6 +12,7 @@ from celery_strategies.admin.messages import summarize_message
 from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import QueueOptions, QueueSpec, SubqueueId
 from tests.broker.fleet import FAIR, KEYS, Fleet
+from tests.support.packing import read_messages
 
 #: Custom headers that look alike, or that hide a tenant's name in the wrong place.
 HEADERS = [
@@ -52,7 +53,8 @@ def classify_all(fleet: Fleet) -> list[int]:
 
 def read_subqueue(fleet: Fleet, tenant: str | None) -> list[str]:
     references = fleet.client.zrange(KEYS.jobs("jobs", 0, SubqueueId(tenant)), 0, -1)
-    return fleet.client.hmget(KEYS.messages, references)
+    messages = read_messages(fleet.client)
+    return [messages[reference] for reference in references]
 
 
 @pytest.mark.parametrize("seed", range(3))

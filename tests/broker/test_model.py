@@ -200,7 +200,6 @@ class RandomRun(LongJobSimulation):
             self.revoke: 2,
             self.die_while_requeuing: 3,
             self.sort_for_command: 3,
-            self.leave_record_cap: 2,
             self.remove_waiting: 1,
             self.meet_newer_layout: 1,
         }
@@ -528,15 +527,6 @@ class RandomRun(LongJobSimulation):
         self.store.loses_next_reply = self.chance(0.2)
         assert self.store.classify(None, queue, self.random.randint(1, 6)) is not None
         self.store.loses_next_reply = False
-
-    def leave_record_cap(self) -> None:
-        """Let a slot meet the cap of a past shortage. Without tenants, that changes neither what runs nor the order."""
-        queue = self.draw_queue()
-        if not self.model.options[queue].tenant_header:
-            self.log("leave a cap on records", queue)
-            self.store.connection.execute("HSET", self.store.keys.state(queue), "max_records", 0)
-            self.step_slot()
-            self.store.connection.execute("HDEL", self.store.keys.state(queue), "max_records")
 
     def delete_or_move(self) -> None:
         """Delete or move some queued jobs. The operator's process may be killed after any call."""

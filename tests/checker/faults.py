@@ -265,7 +265,7 @@ class Injector:
             client.config_set("maxmemory", 0)
 
     def flood_nearly_full_redis(self, kind: FaultKind) -> None:
-        """Publish more jobs than Redis has room to sort or schedule. Workers must still take all of them."""
+        """Publish a flood while Redis has hardly any room. Workers must take all of it, and in a fair order."""
         workload = self.workload
         client: Any = self.cluster.broker.client
 

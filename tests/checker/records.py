@@ -50,6 +50,8 @@ def _compare(contents: Contents) -> Iterator[str]:
     for reference, encoded in contents.get("records", {}).items():
         record = json.loads(encoded)
         expected.update(_list_needed(reference, record))
+        if record.get("unpacked") and record["state"] != "running":
+            yield f"{reference!r} is {record['state']}, but its message is not packed"
         if record["state"] == "failed":  # Only until Celery's failure path has ended.
             found.pop((f"{{{record['queue']}}}:unreported", reference), None)
     for key, member in expected - found:

@@ -22,6 +22,7 @@ from celery_strategies.deduplication.models import UniqueClaim
 from celery_strategies.deduplication.stock import release_unique
 from celery_strategies.deduplication.store import await_result
 from tests.admin import conftest as admin_fixtures
+from tests.support.packing import read_messages
 
 store, fake_worker = admin_fixtures.store, admin_fixtures.fake_worker
 
@@ -437,7 +438,7 @@ def test_a_job_of_protocol_1_with_an_expiry_takes_no_key(app, declare):
 @pytest.mark.parametrize("decorator", [unique(), debounce(60)], ids=["unique", "debounce"])
 def test_no_caller_waits_for_a_result_that_another_has_turned_off(declare, redis, decorator):
     declare(decorator, ignore_result=False).apply_async([1], ignore_result=True)
-    [entry] = redis.client.lrange("jobs", 0, -1) or redis.client.hvals("strategies:messages")
+    [entry] = redis.client.lrange("jobs", 0, -1) or read_messages(redis.client).values()
     assert '"ignore_result": false' in entry
     silent = declare(decorator, "silent", ignore_result=True)
     assert silent.delay(1).id != silent.apply_async([1], ignore_result=False).id

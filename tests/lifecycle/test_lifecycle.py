@@ -488,7 +488,9 @@ class Lifecycle(RuleBasedStateMachine):
         for job in jobs:
             expected = by_description[describe(job)]
             runs = [(run.attempt, run.outcome) for run in job.runs]
-            assert runs == list(enumerate(expected.outcomes, 1))[-MAX_RUNS:]
+            # The run in which a job is, or has failed or succeeded, follows from its record.
+            has_own_run = job.state.value in ("running", "failed", "succeeded")
+            assert runs == list(enumerate(expected.outcomes, 1))[-MAX_RUNS - has_own_run :]
             assert job.attempts == len(expected.outcomes)
             if expected.id != STEP_ID:
                 assert job.first_sent_at == pytest.approx(expected.published_at, abs=0.01)

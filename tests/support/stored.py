@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from celery_strategies.broker.keys import Keys
-from celery_strategies.broker.models.records import JobRecord, parse_member
+from celery_strategies.broker.models.records import JobRecord
+from tests.support.packing import PRELUDE
+from tests.support.records import get_records
 from tests.support.redis_server import RedisServer
 
 KEYS = Keys()
@@ -17,7 +19,7 @@ for i = 1, #all, 2 do
   local job = cjson.decode(all[i + 1])
   local key = job.state == 'running' and worker .. job.tag:match('^(.*):%d+:%d+$')
   if job.state == 'outbox' or key and redis.call('HEXISTS', key, job.tag) == 1 then
-    found[#found + 1] = redis.call('HGET', messages, all[i])
+    found[#found + 1] = read_message(messages, all[i])
   end
 end
 for i = 5, #ARGV do
@@ -32,24 +34,12 @@ return found
 def get_unacked(client: Any, *lists: str, keys: Keys = KEYS) -> list[str]:
     """Return the messages that any worker has not acknowledged or is putting back, and those in some lists."""
     names = keys.unacked, keys.records, keys.messages, keys.worker("")
-    return list(client.eval(READ_UNACKED, 0, *names, *lists))
+    return list(client.eval(PRELUDE + READ_UNACKED, 0, *names, *lists))
 
 
 def get_failed(server: RedisServer, queue: str = "jobs") -> list[JobRecord]:
     """Return the records of a queue's failed jobs, oldest first."""
-    client: Any = server.client
-    members, records, messages = (
-        client.pipeline()
-        .zrange(KEYS.failed(queue), 0, -1)
-        .hgetall(KEYS.records)
-        .hgetall(KEYS.messages)
-        .execute()
-    )
-    references = (parse_member(member.encode())[1] for member in members)
-    return [
-        JobRecord.parse(each, records[each.decode()].encode(), messages[each.decode()].encode())
-        for each in references
-    ]
+    return [each for each in get_records(server, "failed") if each.fields["queue"] == queue]
 
 
 def get_failure_reasons(server: RedisServer, queue: str = "jobs") -> list[str]:

@@ -21,7 +21,6 @@ from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.connection import ResponseError, is_out_of_memory
-from celery_strategies.broker.constants import SMALL_BACKLOG
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.operations import diagnostics, queries
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
@@ -247,29 +246,18 @@ def _stores_results_on_broker(app: Celery) -> bool:
 
 @register("workers")
 def _check_room(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
-    """Name the backlogs that stay unsorted for lack of memory, or else the largest one of a full server."""
-    unsorted = [
-        queue
-        for queue in snapshot.queues.values()
-        if any(job_list.length > SMALL_BACKLOG for job_list in queue.kombu_lists)
-        and queries.has_record_cap(store, queue.name)
-    ]
-    for queue in unsorted:
-        problem = "Redis is nearly full, so jobs are not sorted, and new ones wait behind"
-        yield _describe_backlog(store, queue, problem)
+    """Name the largest backlog of a full server."""
     largest = max(snapshot.queues.values(), key=_count_waiting, default=None)
-    is_full = not unsorted and get_memory_share(store.get_server_info()) >= FULL_SHARE
+    is_full = get_memory_share(store.get_server_info()) >= FULL_SHARE
     if is_full and largest and _count_waiting(largest):
-        yield _describe_backlog(
-            store, largest, "Redis has little or no room, and its largest backlog is"
-        )
+        yield _describe_backlog(store, largest)
 
 
 def _count_waiting(queue: Queue) -> int:
     return queue.counts.backlog + queue.counts.scheduled
 
 
-def _describe_backlog(store: PartitionStore, queue: Queue, problem: str) -> Finding:
+def _describe_backlog(store: PartitionStore, queue: Queue) -> Finding:
     """Return a warning that ends with the backlog of a queue's largest tenant, and says how to cancel that."""
     tenants = _estimate_backlogs(store, queue)
     tenant = max(tenants, key=tenants.__getitem__, default=None)
@@ -279,7 +267,8 @@ def _describe_backlog(store: PartitionStore, queue: Queue, problem: str) -> Find
         tenant = None
         backlog = format_count(_count_waiting(queue))
     hint = build_command("jobs cancel", queue=queue.name, tenant=tenant)
-    return Finding.warning("memory", f"{problem} {backlog} in {queue.name}", hint)
+    message = f"Redis has little or no room, and its largest backlog is {backlog} in {queue.name}"
+    return Finding.warning("memory", message, hint)
 
 
 @register("workers")
@@ -293,7 +282,7 @@ def _check_lost_jobs(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iter
 
 
 def _estimate_backlogs(store: PartitionStore, queue: Queue) -> Counter[str]:
-    """Return each tenant's backlog. On a full server, workers sort no jobs by tenant, so Kombu's lists are sampled."""
+    """Return each tenant's backlog. The jobs that no worker has sorted yet are sampled."""
     tenants = Counter({name: tenant.backlog for name, tenant in queue.tenants.items() if name})
     for job_list in queue.kombu_lists:
         step = math.ceil(job_list.length / SAMPLE_SIZE)

@@ -238,26 +238,27 @@ class Operation:
 def _iter_editable(part: StoreSearch, queue: str) -> Iterator[list[Job]]:
     """Yield batches of a queue's selected waiting jobs, also of those that workers move meanwhile."""
     has_tenants = part.get_options(queue).tenant_header
-    is_sorted = has_tenants and part.has_consumers(queue) and _sort_by_tenant(part, queue)
+    is_sorted = has_tenants and part.has_consumers(queue)
+    if is_sorted:
+        _sort_by_tenant(part, queue)
     had_unsorted = not is_sorted and part.get_kombu_lists(queue)
     yield from part.iter_lists(queue, part.iter_subqueues(queue))
     if had_unsorted:
         yield from part.iter_lists(queue, part.get_kombu_lists(queue))
-        # Workers sort as soon as there is room, and this operation may have made some.
+        # Meanwhile, workers may have throttled some of those jobs, or begun to sort them.
         yield from part.iter_lists(queue, part.iter_subqueues(queue))
     yield from part.iter_set(queue, JobState.SCHEDULED, earliest_first=True)
     yield from part.iter_set_aside(queue)
 
 
-def _sort_by_tenant(part: StoreSearch, queue: str) -> bool:
-    """Do now what a queue's workers would do during a search. Return False if Redis has no room for that."""
+def _sort_by_tenant(part: StoreSearch, queue: str) -> None:
+    """Do now what a queue's workers would do during a search."""
     for job_list in part.get_kombu_lists(queue):
         remaining = job_list.length
         while remaining > 0:
             if not (moved := part.store.classify(None, QueueSpec(queue, (job_list.priority,)))):
-                return not part.get_kombu_lists(queue)
+                break
             remaining -= moved
-    return True
 
 
 def describe_selector(selector: JobSelector) -> dict[str, object]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import math
-import re
 from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import Any, NamedTuple
@@ -77,7 +76,7 @@ class EarlierRuns(NamedTuple):
     first_sent_at: float | None
     #: How many attempts have ended.
     attempts: int
-    #: The latest ``MAX_RUNS``, oldest first.
+    #: Oldest first.
     runs: Sequence[StoredRun]
     #: Since when the job has been waiting for its next run. This follows from the rest of the message.
     due_at: float | None
@@ -118,7 +117,7 @@ class EarlierRuns(NamedTuple):
         run = StoredRun(started_at, round(max(0, duration), 3), wait, worker, outcome, error)
         attempts = self.attempts + (outcome != RunOutcome.YIELDED)
         return EarlierRuns(
-            self.first_sent_at, attempts, [*self.runs, run][-MAX_RUNS:], started_at + run.duration
+            self.first_sent_at, attempts, [*self.runs, run], started_at + run.duration
         )
 
     def add_recorded(self, record: Mapping[str, Any]) -> EarlierRuns:
@@ -132,16 +131,13 @@ class EarlierRuns(NamedTuple):
         return result._replace(attempts=self.attempts + record.get("attempts", 0))
 
     def as_properties(self) -> dict[str, object]:
-        """Return the message's property. It is text, so that a script can copy it without changing its numbers."""
-        rows = []
-        previous_error = None
-        for run in self.runs:
-            # Thousands of jobs may retry for the same outage, so True stands for the same error as before.
-            # The address in the repr of an object, such as a connection, would make each one differ.
-            error = run.error and re.sub(r" at 0x[0-9a-f]+", "", run.error)
-            is_repeated = bool(error) and error == previous_error
-            rows.append([*run[:-1], True if is_repeated else error])
-            previous_error = error
+        """Return the message's property, which has the latest ``MAX_RUNS`` runs and only the last of their errors.
+
+        It is text, so that a script can copy it without changing its numbers.
+        """
+        kept = self.runs[-MAX_RUNS:]
+        last_failed = next((run for run in reversed(kept) if run.error), None)
+        rows = [run if run is last_failed else run._replace(error=None) for run in kept]
         text = json.dumps([self.first_sent_at, self.attempts, rows], separators=(",", ":"))
         return {EARLIER_RUNS_PROPERTY: text}
 
@@ -153,7 +149,6 @@ def _decode(text: str) -> tuple[float | None, int, list[StoredRun]]:
     for started_at, duration, wait, worker, outcome, error, *_ in rows[-MAX_RUNS:]:
         if not math.isfinite(started_at + duration + (wait or 0)):
             raise ValueError("a time is not finite")
-        message = runs[-1].error if error is True and runs else error and str(error)
         runs.append(
             StoredRun(
                 started_at,
@@ -161,7 +156,7 @@ def _decode(text: str) -> tuple[float | None, int, list[StoredRun]]:
                 None if wait is None else float(wait),
                 str(worker),
                 str(outcome),
-                message or None,
+                str(error) if error else None,
             )
         )
     return parse_timestamp(first_sent_at), int(attempts), runs

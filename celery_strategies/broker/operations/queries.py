@@ -243,11 +243,6 @@ def count_lost(store: Store, queues: Collection[str]) -> dict[str, int]:
     return {queue: int(count) for queue, count in zip(queues, counts, strict=True) if count}
 
 
-def has_record_cap(store: Store, queue: str) -> bool:
-    """Return whether a queue's backlog stays in Kombu's lists for lack of memory. See ``lua/jobs/_room.lua``."""
-    return bool(store.connection.execute("HEXISTS", store.keys.state(queue), "max_records"))
-
-
 def count_revokes(store: Store) -> int:
     """Return the number of task ids with a stored revoke."""
     return store.connection.execute("ZCARD", store.keys.revoked)

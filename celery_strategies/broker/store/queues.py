@@ -196,7 +196,7 @@ class QueueOperations(BaseStore):
     def classify(
         self, worker_id: str | None, queue: QueueSpec, batch_size: int = 250
     ) -> int | None:
-        """Move a batch of new messages from Kombu's lists to their tenants' subqueues, if Redis has room.
+        """Move a batch of new messages from Kombu's lists to their tenants' subqueues.
 
         Workers take turns at that. A command passes no *worker_id*, and does not wait for its turn.
 

@@ -230,10 +230,9 @@ class ReservationOperations(BaseStore):
 
     def classify_retry(self, tag: DeliveryTag) -> None:
         """Move the retry that a reserved job has published to the front of the job's ordered sequence, if any."""
-        _, offset, remaining = self.run_script("classify_retry", tag.encode(), 0)
+        _, remaining = self.run_script("classify_retry", tag.encode())
         while remaining > 0:  # Messages that are published from now on are behind the retry.
-            moved, searched, left = self.run_script("classify_retry", tag.encode(), offset)
-            offset += searched
+            moved, left = self.run_script("classify_retry", tag.encode())
             remaining = min(remaining - moved, left)
 
     def requeue(self, tag: DeliveryTag, reason: RequeueReason, max_deliveries: int = 0) -> bool:

@@ -19,21 +19,13 @@ from tests.checker.checks.scheduling import (
 from tests.checker.configuration import JOBS, WEIGHTS
 from tests.checker.events import Job
 from tests.checker.history import HANDOVER, History, Run, Violation, get_span
-from tests.checker.spans import Span, advance, measure
+from tests.checker.spans import advance, measure
 
 #: By how many jobs one tenant may be ahead of another, besides those that the slots had already fetched.
 MAX_LEAD = 3
 #: How often a tenant may seem to exceed its share during one wait. A job that is fetched but does not start counts as
 #: running for a moment, and leaves no event.
 MAX_UNEXPLAINED_STARTS = 2
-
-
-def _find_sorted_spans(history: History) -> Iterator[tuple[Run, Span]]:
-    """Yield the waits of jobs, except those during which Redis had no room to sort by tenant."""
-    shortages = history.find_faults("redis_full:nearly")
-    for run, span in find_queued_spans(history):
-        if not any(span.start < end and start < span.end for start, end in shortages):
-            yield run, span
 
 
 def check_fairness(history: History) -> Iterator[Violation]:
@@ -45,7 +37,7 @@ def check_fairness(history: History) -> Iterator[Violation]:
         (get_span(each).start for each in history.select("fault") if each.text != "redis_flush"),
         default=math.inf,
     )
-    for run, span in _find_sorted_spans(history):
+    for run, span in find_queued_spans(history):
         job, key = run.job, get_limit_key(history, run.job)
         # A tenant is charged for the time that its jobs spend in a fault, which the history does not show.
         if (config.sharing == "time" and span.end > first_fault) or key not in (None, "task", JOBS):
@@ -160,7 +152,7 @@ def check_loads(history: History) -> Iterator[Violation]:
     if history.config.sharing not in ("jobs", "time"):
         return
     governed, limit = find_governed_runs(history), history.config.limit
-    for run, span in _find_sorted_spans(history):
+    for run, span in find_queued_spans(history):
         job = run.job
         if limit and limit.scope != "queue" and get_limit_key(history, job) is not None:
             continue

@@ -11,7 +11,6 @@ local finished = require('finished')
 local jobs = require('jobs')
 local messages = require('messages')
 local queues = require('queues')
-local room = require('room')
 local subqueues = require('subqueues')
 local unique = require('unique')
 
@@ -42,7 +41,7 @@ local function run_now(job, envelope, subqueue)
   else
     -- A queue without consumers may have stock workers, which see only Kombu's lists.
     local has_consumers = call('EXISTS', keys.consumers(job.queue)) == 1
-    classifier.enqueue_due(job, not has_consumers or room.count_allowed(job.queue) == 0)
+    classifier.enqueue_due(job, not has_consumers)
   end
 end
 

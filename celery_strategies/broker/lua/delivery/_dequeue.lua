@@ -3,13 +3,14 @@ local fair_share = require('fair_share')
 local limits = require_lazily('limits')
 local queues = require('queues')
 local reservations = require('reservations')
-local room = require_lazily('room')
 local subqueues = require('subqueues')
 local wait_lists = require_lazily('wait_lists')
 
 local dequeue = {}
 
--- How many messages a fetch classifies of a backlog that is not small.
+-- A fetch sorts a list of up to this many messages completely.
+local SMALL_BACKLOG = 100
+-- How many messages it sorts of a longer one. It leaves the rest to the sidecar.
 local MIN_CLASSIFIED = 10
 
 -- How many subqueues one call may block. A new limit may apply to thousands; the next fetch continues.
@@ -191,19 +192,13 @@ end
 -- lists have any. Returns whether it has classified only a part of some list.
 local function classify_new(queue, priorities, lists, options, count)
   local classifier = require('classifier')
-  local remaining = constants.SMALL_BACKLOG
+  local remaining = SMALL_BACKLOG
   local is_partial = false
   for i, list in ipairs(lists) do
     local length = commands.call_list('LLEN', list) or 0
     if length > 0 then
-      local priority = priorities:sub(i, i)
-      local allowed = room.count_allowed(queue)
-      if allowed == 0 and not fair_share.has_eligible(queue, priority) then
-        allowed = room.allow_for_idle_slot(queue, list, options)
-      end
-      local batch_size = math.min(length > remaining and MIN_CLASSIFIED or length, allowed)
-      local moved = classifier.classify(queue, priority, options, batch_size)
-      room.note_taken(queue, moved, allowed)
+      local batch_size = length > remaining and MIN_CLASSIFIED or length
+      local moved = classifier.classify(queue, priorities:sub(i, i), options, batch_size)
       remaining = math.max(MIN_CLASSIFIED, remaining - moved)
       count = count - 1
       is_partial = is_partial or moved > 0 and moved < length
@@ -250,10 +245,7 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
     local reads_list = not job and has_new and not options.tenant_header
     local message = nil
     if reads_list and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) then
-      -- The job may turn out to need a record, for its ETA or a limit.
-      local allowed = room.allow_for_idle_slot(queue, list, options)
-      message = allowed > 0 and commands.call_list('RPOP', list)
-      room.note_taken(queue, message and 1 or 0, allowed)
+      message = commands.call_list('RPOP', list)
       reservation = {}
     end
     if job or message then
@@ -304,7 +296,6 @@ function dequeue.peek(reservation, queue, priority)
     turn = fair_share.peek(queue, priority)
   end
   local is_listed = not options.tenant_header and (commands.call_list('LLEN', list) or 0) > 0
-  is_listed = is_listed and room.allow_for_idle_slot(queue, list, options) > 0
   return is_listed and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) or nil
 end
 

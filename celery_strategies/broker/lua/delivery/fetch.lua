@@ -100,7 +100,7 @@ local function reserve_next(fetch)
   reservation.met_empty = fetch.met_empty
   reservation.tag = reservation.tag or reservations.build_tag(worker_id, slot)
   if not job then
-    job = jobs.create(reservation.queue, reservation.priority, message, require('messages').decode(message))
+    job = jobs.create_unpacked(reservation.queue, reservation.priority, message, require('messages').decode(message))
     job.unsorted = true
   end
   reservation.job = job.ref

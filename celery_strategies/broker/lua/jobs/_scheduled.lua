@@ -2,14 +2,13 @@
 -- the Redis clock does not affect them.
 local budget = require('budget')
 local jobs = require('jobs')
-local room = require('room')
 
 local scheduled = {}
 
 -- Make a job wait until a Unix time in milliseconds.
 function scheduled.add(job, due_ms)
+  job.tag = nil
   jobs.file(job, models.RecordState.SCHEDULED, tonumber(due_ms))
-  room.note_growth(job.queue, call('ZCARD', keys.scheduled(job.queue)), 1)
 end
 
 -- Remove up to `batch_size` jobs that are due by `until_ms`, earliest first, and pass each to `place`. Returns the

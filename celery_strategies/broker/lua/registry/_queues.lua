@@ -68,10 +68,10 @@ function queues.has_subqueues(queue, priorities)
   return call('EXISTS', unpack(indexes)) > 0
 end
 
--- Delete a queue's options if it has neither subqueues nor a cap on its records, so that fetches take the faster path
--- again. The caller must check that the options are empty.
+-- Delete a queue's options if it has no subqueues, so that fetches take the faster path again. The caller must check
+-- that the options are empty.
 function queues.drop_options_if_unused(queue)
-  if not queues.has_subqueues(queue) and call('HEXISTS', keys.state(queue), 'max_records') == 0 then
+  if not queues.has_subqueues(queue) then
     call('HDEL', keys.queues, queue)
   end
 end

@@ -24,7 +24,7 @@ function backlog.peek(queue, priorities)
     local turn = fair_share.peek(queue, priority)
     local subqueue = turn and subqueues.select_next(queue, priority, turn.tenant, queues.get_options(queue) or {})
     local ref = subqueue and call('ZRANGE', keys.jobs(queue, priority, subqueue), '0', '0')[1]
-    local message = ref and call('HGET', keys.messages, ref)
+    local message = ref and jobs.get_message({ ref = ref })
     message = message or commands.call_list('LINDEX', keys.kombu_list(queue, priority), -1)
     if message then
       return message

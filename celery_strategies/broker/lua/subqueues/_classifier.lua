@@ -170,15 +170,6 @@ function classifier.classify(queue, priority, options, batch_size)
   return count
 end
 
--- Classify one of the newest messages of Kombu's list, ahead of the others.
-function classifier.classify_message(queue, priority, options, message)
-  local batch = create_batch(queue, priority, options)
-  add(batch, message)
-  flush(batch)
-  redis.call('LREM', keys.kombu_list(queue, priority), 1, message)
-  subqueues.adjust_size(queue, 1 - batch.cancelled)
-end
-
 -- Put a job that has come due before its tenant's backlog, or behind that if its order matters. With `for_kombu`, or if
 -- the record says so, put it at the back of Kombu's list. So too if stock workers need it: see _stock.lua.
 function classifier.enqueue_due(job, for_kombu)

@@ -7,7 +7,6 @@ local budget = require('budget')
 local hooks = require('hooks')
 local jobs = require('jobs')
 local messages = require('messages')
-local room = require('room')
 local scheduled = require('scheduled')
 local subqueues = require('subqueues')
 
@@ -57,8 +56,7 @@ function etas.schedule_following(reservation, now_ms)
   if select(2, ids.parse_subqueue(reservation.subqueue)) then
     return -- Throttled jobs have passed their ETA.
   end
-  local count = reservation.subqueue and BATCH_SIZE or math.min(BATCH_SIZE, room.count_allowed(reservation.queue))
-  for _ = 1, count do
+  for _ = 1, BATCH_SIZE do
     local message, job = peek(reservation)
     local envelope = message and budget.has_remaining() and messages.decode(message)
     local eta_ms = envelope and get_eta(envelope, now_ms)

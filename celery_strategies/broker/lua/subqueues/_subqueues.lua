@@ -12,7 +12,6 @@ local hooks = require('hooks')
 local jobs = require('jobs')
 local limits = require_lazily('limits')
 local queues = require('queues')
-local room = require_lazily('room')
 local wait_lists = require_lazily('wait_lists')
 
 local subqueues = {}
@@ -146,10 +145,7 @@ function subqueues.adjust_size(queue, delta, priority, subqueue)
   if delta == 0 then
     return
   end
-  local size = call('HINCRBY', keys.state(queue), 'size', delta)
-  if tonumber(delta) > 0 then
-    room.note_growth(queue, size, delta)
-  end
+  call('HINCRBY', keys.state(queue), 'size', delta)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   if throttled_by and call('HINCRBY', keys.state(queue), throttled_jobs_field(priority, tenant), delta) <= 0 then
     call('HDEL', keys.state(queue), throttled_jobs_field(priority, tenant))

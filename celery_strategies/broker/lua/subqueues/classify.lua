@@ -4,7 +4,6 @@
 -- Safe to repeat: each call moves the next batch.
 local classifier = require('classifier')
 local queues = require('queues')
-local room = require('room')
 
 local worker_id = ARGV[2]
 local queue = ARGV[3]
@@ -19,16 +18,10 @@ if not options or not options.tenant_header then
 elseif needs_lease and (call('GET', lease_key) or worker_id) ~= worker_id then
   return nil
 end
-room.update_cap(queue)
-local allowed = room.count_allowed(queue)
 local moved = 0
 for i = 5, #ARGV do
-  moved = moved + classifier.classify(queue, ARGV[i], options, math.min(batch_size, allowed) - moved)
-  if moved == allowed then
-    room.report(queue, keys.kombu_list(queue, ARGV[i]), options)
-  end
+  moved = moved + classifier.classify(queue, ARGV[i], options, batch_size - moved)
 end
-room.note_taken(queue, moved, allowed)
 if needs_lease and moved > 0 then
   call('SET', lease_key, worker_id, 'PX', LEASE_MS)
 elseif needs_lease then

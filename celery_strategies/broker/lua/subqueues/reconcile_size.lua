@@ -1,4 +1,4 @@
--- Recompute the number of jobs in a queue's subqueues, which max_len, min_len and _room.lua use. This takes some
+-- Recompute the number of jobs in a queue's subqueues, which max_len and min_len use. This takes some
 -- milliseconds for each 10,000 tenants, so only the repair command calls it.
 -- ARGV: prefix, queue
 -- Returns: by how many jobs the counter was wrong

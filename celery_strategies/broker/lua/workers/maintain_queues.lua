@@ -12,7 +12,6 @@ local limits = require('limits')
 local messages = require('messages')
 local queues = require('queues')
 local retention = require('retention')
-local room = require('room')
 
 -- How many queues of any worker a call checks for old finished jobs, since a queue may have no worker left.
 local SAMPLED_QUEUES = 5
@@ -66,9 +65,6 @@ for i = 2, #ARGV, 2 do
     if queues.note_tenant_rules(options) then
       queues.announce_tenant_rules() -- The last rule has expired, so fetches need not check any more.
     end
-  end
-  if options and room.get_cap(queue) then
-    room.update_cap(queue)
   end
   if options and not next(options) then
     queues.drop_options_if_unused(queue) -- A fetch does so too, but may skip an empty queue.
