@@ -39,14 +39,10 @@ end
 
 -- Mark the earlier jobs that have the same id, task and tenant as a reserved job that has succeeded.
 function superseded.mark_earlier(reservation)
-  local is_repeat = reservation.job:find('\0', 1, true)
-  if not is_repeat and redis.call('EXISTS', keys.repeats) == 0 then
-    return -- No two jobs share an id. This check costs half as much as the search.
-  end
   local prefix = get_prefix(reservation)
   local first = prefix .. reservation.job:match('^%Z*')
   local members = call('ZRANGEBYLEX', keys.failed_ids, '[' .. first, '(' .. first .. '\1', 'LIMIT', '0', MAX_MARKED)
-  if is_repeat then
+  if reservation.job:find('\0', 1, true) then
     table.insert(members, first) -- The job that had the id when this one arrived may still run, and fail later.
   end
   local task, sent_at
