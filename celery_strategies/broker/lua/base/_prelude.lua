@@ -4,7 +4,8 @@
 --
 -- In the library, a module runs once and then serves all calls, whatever their database and key prefix. So a module
 -- must not change its own variables, and its top level must not read ARGV, a key's name or the clock. Whatever belongs
--- to one call is a field of `this_call`, which the module that owns the field creates when it needs it.
+-- to one call is a field of `this_call`, which the module that owns the field creates when it needs it. The one
+-- exception is a cache of key names in _selection.lua.
 -- luacheck: ignore begin_call call clock end_call ids key_root keys load_module require require_lazily this_call
 local this_call, key_root, call, clock, commands, ids, keys
 

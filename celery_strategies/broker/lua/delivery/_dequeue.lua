@@ -1,8 +1,11 @@
 -- Take the next job from a queue that has options: tenants, limits, a pause or a single active consumer.
 local fair_share = require('fair_share')
+local jobs = require('jobs')
 local limits = require_lazily('limits')
+local messages = require('messages')
 local queues = require('queues')
 local reservations = require('reservations')
+local revokes = require('revokes')
 local subqueues = require('subqueues')
 local wait_lists = require_lazily('wait_lists')
 
@@ -136,6 +139,25 @@ local function check_turn(turn, options, only_looks)
   subqueues.remove_tenant_if_idle(queue, priority, tenant)
 end
 
+-- Return whether a tenant's jobs count toward its limits. Those that remain after fair share was turned off still do.
+local function is_counted(tenant, options)
+  return options.tenant_header or tenant ~= ids.NO_TENANT
+end
+
+-- Return a partial reservation for a job whose turn was charged with a `stride`.
+local function build_reservation(turn, subqueue, stride, options)
+  return {
+    priority = turn.priority,
+    subqueue = subqueue,
+    stride = stride,
+    weight = turn.header,
+    limits = is_counted(turn.tenant, options) and { ids.tenant_limit(turn.queue, turn.tenant) } or nil,
+    share_by_time = options.share_by_time,
+    share_by_jobs = options.tenant_header and not options.share_by_time or nil,
+    out_of_turn = turn.subqueue and true,
+  }
+end
+
 -- Pop the next job of the tenant whose turn it is, unless check_turn() blocks it. Returns a partial reservation, the
 -- record and the states of the limits to acquire, or nil.
 local function serve_tenant(turn, options, tag)
@@ -148,22 +170,11 @@ local function serve_tenant(turn, options, tag)
   if not subqueue then
     return nil
   end
-  local limit_id = ids.tenant_limit(queue, tenant)
-  -- After fair share was turned off, a tenant's remaining jobs still count toward its limits.
-  local is_counted = options.tenant_header or tenant ~= ids.NO_TENANT
   local kept = subqueue ~= tenant and ids.has_permits(subqueue) and require('permits').free(queue, subqueue)
-  local job, stride, due = pop_and_charge(turn, subqueue, is_counted and tag)
+  local job, stride, due = pop_and_charge(turn, subqueue, is_counted(tenant, options) and tag)
   if job then
-    local reservation = {
-      subqueue = subqueue,
-      due = due,
-      stride = stride,
-      weight = turn.header,
-      limits = is_counted and { limit_id } or nil,
-      share_by_time = options.share_by_time,
-      share_by_jobs = options.tenant_header and not options.share_by_time or nil,
-      out_of_turn = turn.subqueue and true,
-    }
+    local reservation = build_reservation(turn, subqueue, stride, options)
+    reservation.due = due
     if kept then
       require('permits').restore(reservation, tag, kept)
     end
@@ -210,6 +221,93 @@ local function classify_new(queue, priorities, lists, options, count)
   return is_partial
 end
 
+-- Return the priority and the list of a job that has no rival, or nil. Exactly one of the `lists` must exist.
+local function find_lone_job(queue, priorities, lists)
+  for i, list in ipairs(lists) do
+    local length = commands.call_list('LLEN', list)
+    if length == 1 and not queues.has_subqueues(queue, priorities) then
+      return priorities:sub(i, i), list
+    elseif length ~= 0 then
+      return nil
+    end
+  end
+end
+
+-- If a queue has only one job, and that may start, pop it without sorting it. Most jobs of a fleet with idle slots take
+-- this path. It must leave Redis as classify_new() and pop_eligible() would. Returns what pop_next() does.
+local function pop_lone_job(queue, priorities, lists, options, tag)
+  local priority, list = find_lone_job(queue, priorities, lists)
+  if not list then
+    return nil
+  end
+  local message = redis.call('LINDEX', list, '0')
+  local envelope = messages.decode(message)
+  if revokes.covers(queue, messages.read_id(message, envelope), envelope) then
+    return nil
+  end
+  local tenant, weight = messages.read_headers(envelope, options)
+  require('classifier').record_plan(tenant, envelope, options)
+  local states = check_limits(queue, queues.get_tenant_limits(queue, tenant, options), options)
+  if not states or subqueues.is_sequence_blocked(queue, priority, tenant, options) then
+    return nil
+  end
+  for limit_id in pairs(states) do
+    limits.mark_changed(limit_id)
+  end
+  local job = jobs.create_unpacked(queue, priority, message, envelope)
+  redis.call('DEL', list)
+  job.subqueue = tenant
+  job.arrival = ('%d'):format(subqueues.count_arrivals(queue, 1))
+  fair_share.record_weight(queue, priority, tenant, weight)
+  local turn = fair_share.take_lone_turn(queue, priority, tenant)
+  local stride = fair_share.charge(turn, tag, true)
+  return build_reservation(turn, tenant, stride, options), job, states, message
+end
+
+-- Pop the next job of a queue whose own limit has capacity. Returns what serve_tenant() does, and the message if the
+-- job comes from Kombu's list. Such a job of a queue without tenants has no record yet.
+local function pop_next(queue, priorities, lists, options, tag)
+  local list_count = redis.call('EXISTS', unpack(lists))
+  if list_count == 1 and options.tenant_header then
+    local reservation, job, states, message = pop_lone_job(queue, priorities, lists, options, tag)
+    if reservation then
+      return reservation, job, states, message
+    end
+  end
+  local has_new = list_count > 0
+  local has_more = false
+  if has_new and options.tenant_header then
+    has_more = classify_new(queue, priorities, lists, options, list_count)
+  elseif has_new and require('stock').is_prefetch_full(queue) then
+    has_new = false
+  elseif not next(options) then
+    queues.drop_options_if_unused(queue)
+  end
+  for i, list in ipairs(lists) do
+    local priority = priorities:sub(i, i)
+    local reservation, job, states = pop_eligible(queue, priority, options, tag)
+    if job then
+      return reservation, job, states
+    elseif not may_block() and fair_share.has_eligible(queue, priority) then
+      this_call.has_given_up = true
+      return nil -- No other job of the queue may overtake the tenants that this call has not reached.
+    end
+    local reads_list = has_new and not options.tenant_header
+    if reads_list and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) then
+      local message = commands.call_list('RPOP', list)
+      if message then
+        return { priority = priority }, nil, {}, message
+      end
+    end
+    if i == 1 and #lists > 2 and not has_new and not queues.has_subqueues(queue, priorities:sub(2)) then
+      return nil -- One command has ruled out the other priorities.
+    end
+  end
+  if has_more then
+    queues.wake_worker(queue) -- Behind the jobs that must wait, there may be one that need not.
+  end
+end
+
 -- Pop a queue's next job and acquire its limits. `priorities` is a string of digits, and `lists` has Kombu's list for
 -- each. Returns what pop_queue() in _selection.lua does. The caller stores the reservation, and acquires the lock if
 -- there is a fencing token. On the way, this may classify new messages, block the queue or its subqueues, and drop
@@ -225,45 +323,17 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
     limits.mark_changed(exhausted)
     return nil
   end
-  local list_count = redis.call('EXISTS', unpack(lists))
-  local has_new = list_count > 0
-  local has_more = false
-  if has_new and options.tenant_header then
-    has_more = classify_new(queue, priorities, lists, options, list_count)
-  elseif has_new and require('stock').is_prefetch_full(queue) then
-    has_new = false
-  elseif not next(options) then
-    queues.drop_options_if_unused(queue)
+  local reservation, job, states, message = pop_next(queue, priorities, lists, options, tag)
+  if not reservation then
+    return nil
   end
-  for i, list in ipairs(lists) do
-    local priority = priorities:sub(i, i)
-    local reservation, job, states = pop_eligible(queue, priority, options, tag)
-    if not job and not may_block() and fair_share.has_eligible(queue, priority) then
-      this_call.has_given_up = true
-      return nil -- No other job of the queue may overtake the tenants that this call has not reached.
-    end
-    local reads_list = not job and has_new and not options.tenant_header
-    local message = nil
-    if reads_list and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) then
-      message = commands.call_list('RPOP', list)
-      reservation = {}
-    end
-    if job or message then
-      reservation.priority = priority
-      reservation.fencing_token = fencing_token
-      reservation.ordered = queues.keeps_order(options, (ids.parse_subqueue(reservation.subqueue))) or nil
-      reservation.tag = tag
-      reservation.queue = queue
-      acquire_limits(reservation, states or {})
-      acquire_limits(reservation, queue_states)
-      return reservation, job, message
-    elseif i == 1 and #lists > 2 and not has_new and not queues.has_subqueues(queue, priorities:sub(2)) then
-      return nil -- One command has ruled out the other priorities.
-    end
-  end
-  if has_more then
-    queues.wake_worker(queue) -- Behind the jobs that must wait, there may be one that need not.
-  end
+  reservation.fencing_token = fencing_token
+  reservation.ordered = queues.keeps_order(options, (ids.parse_subqueue(reservation.subqueue))) or nil
+  reservation.tag = tag
+  reservation.queue = queue
+  acquire_limits(reservation, states)
+  acquire_limits(reservation, queue_states)
+  return reservation, job, message
 end
 
 -- Look for the job of one priority of a queue that a slot would fetch if it gave up a reservation. Returns the turn of

@@ -8,6 +8,7 @@
 --   names, priorities, options   by position. The options are JSON, or false for a plain queue.
 --   met_empty                    true once a queue has turned out to have no job for this call
 --   first_key                    the lists of position i are KEYS[first_key[i]] to KEYS[first_key[i + 1] - 1]
+--   places                       two keys for each of those lists: the list itself, and the index of its subqueues
 local reservations = require('reservations')
 
 local selection = {}
@@ -15,23 +16,87 @@ local selection = {}
 -- Queues are checked for jobs in groups of this size, because most of them are usually empty.
 local GROUP_SIZE = 16
 
--- Add the queues to `fetch`. Their names and priorities alternate in ARGV, from the index `first`.
-function selection.read_queues(fetch, first)
-  local names = {}
-  local priorities = {}
-  local first_key = { 1 }
+-- The results of describe_queues() by its input, since building key names takes much of an empty fetch. This is all
+-- that a function keeps between calls. It holds no data from Redis, and Lua may drop an entry at any time.
+local descriptions = setmetatable({}, { __mode = 'v' })
+
+-- Return the fields of `fetch` that follow from the queues alone, and their `positions` by name. Their names and
+-- priorities alternate in ARGV, from the index `first`.
+local function describe_queues(first)
+  local queues = { names = {}, priorities = {}, positions = {}, first_key = { 1 }, places = {} }
   for i = first, #ARGV, 2 do
-    local position = #names + 1
-    names[position] = ARGV[i]
-    priorities[position] = ARGV[i + 1]
-    first_key[position + 1] = first_key[position] + #ARGV[i + 1]
+    local name = ARGV[i]
+    local priorities = ARGV[i + 1]
+    local position = #queues.names + 1
+    queues.names[position] = name
+    queues.priorities[position] = priorities
+    queues.positions[name] = position
+    queues.first_key[position + 1] = queues.first_key[position] + #priorities
+    for index = 1, #priorities do
+      local list = queues.first_key[position] + index - 1
+      queues.places[2 * list - 1] = KEYS[list]
+      queues.places[2 * list] = keys.subqueues(name, priorities:sub(index, index))
+    end
   end
-  fetch.names = names
-  fetch.priorities = priorities
-  fetch.first_key = first_key
-  fetch.options = #names > 0 and call('HMGET', keys.queues, unpack(names)) or {}
+  return queues
+end
+
+-- Return how many places exist in the queues between two positions.
+local function count_places(fetch, first, last)
+  return redis.call('EXISTS', unpack(fetch.places, 2 * fetch.first_key[first] - 1, 2 * fetch.first_key[last + 1] - 2))
+end
+
+-- Return count_places() for one queue, as it was when the call first asked. One command counts its whole group.
+-- Single queues are then checked only until all of them are accounted for.
+local function count_own_places(fetch, position)
+  if not fetch.place_counts[position] then
+    local first = position - (position - 1) % GROUP_SIZE
+    local last = math.min(first + GROUP_SIZE - 1, #fetch.names)
+    local left = fetch.left_in_group[first] or count_places(fetch, first, last)
+    local count = left
+    if left > 0 and first < last then
+      count = count_places(fetch, position, position)
+    end
+    fetch.place_counts[position] = count
+    fetch.left_in_group[first] = left - count
+  end
+  return fetch.place_counts[position]
+end
+
+-- Return whether all queues are empty. The one at the `likely` position goes first, as it may account for all places.
+local function are_all_empty(fetch, likely)
+  if likely and count_own_places(fetch, likely) > 0 then
+    return false
+  end
+  for position = 1, #fetch.names do
+    if count_own_places(fetch, position) > 0 then
+      return false
+    end
+  end
+  return true
+end
+
+-- Add the queues to `fetch`, from the index `first` of ARGV on. Returns false if all of them are known to be empty.
+function selection.read_queues(fetch, first)
+  local input = ARGV[1] .. '\0' .. table.concat(ARGV, '\0', first)
+  local queues = descriptions[input] or describe_queues(first)
+  descriptions[input] = queues
+  fetch.names = queues.names
+  fetch.priorities = queues.priorities
+  fetch.first_key = queues.first_key
+  fetch.places = queues.places
+  fetch.place_counts = {}
+  fetch.left_in_group = {}
   -- While all queues that a slot tries have jobs, looking for empty ones would only cost time.
-  fetch.expects_empty = not fetch.previous or fetch.previous.met_empty or #names > GROUP_SIZE
+  local previous = fetch.previous
+  fetch.expects_empty = not previous or previous.met_empty or #fetch.names > GROUP_SIZE
+  local likely = queues.positions[fetch.woken_for] or previous and queues.positions[previous.queue]
+  if #fetch.names == 0 or fetch.expects_empty and are_all_empty(fetch, likely) then
+    fetch.options = {}
+    return false
+  end
+  fetch.options = call('HMGET', keys.queues, unpack(fetch.names))
+  return true
 end
 
 -- Return whether to skip a queue because a worker of higher consumer priority consumes it. Once in each poll interval,
@@ -45,59 +110,19 @@ local function is_standing_by(fetch, queue)
   return not fetch.is_standby_poll
 end
 
--- Return whether the queue at a position probably has a job, so that a check would be wasted.
-local function is_promising(fetch, position)
-  local queue = fetch.names[position]
-  return #fetch.names == 1 or queue == fetch.woken_for or fetch.previous and queue == fetch.previous.queue
-end
-
--- Return whether the queue at a position is checked with its group. One of a few plain queues is cheap to check alone.
-local function is_grouped(fetch, position)
-  return (fetch.options[position] or #fetch.names > GROUP_SIZE) and not is_promising(fetch, position)
-end
-
--- Return how many of Kombu's lists, and indexes of subqueues, exist in the grouped queues between two positions.
-local function count_keys(fetch, first, last)
-  local names = {}
-  for position = first, last do
-    local digits = is_grouped(fetch, position) and fetch.priorities[position] or ''
-    for i = 1, #digits do
-      names[#names + 1] = KEYS[fetch.first_key[position] + i - 1]
-      names[#names + 1] = fetch.options[position] and keys.subqueues(fetch.names[position], digits:sub(i, i)) or nil
-    end
-  end
-  return redis.call('EXISTS', unpack(names))
-end
-
--- Return count_keys() for one queue. One command counts the keys of its whole group. Single queues are then checked
--- only until all of those are accounted for.
-local function count_keys_in_group(fetch, position)
-  fetch.key_counts = fetch.key_counts or { by_queue = {}, left_in_group = {} }
-  local counts = fetch.key_counts
-  if not counts.by_queue[position] then
-    local first = position - (position - 1) % GROUP_SIZE
-    local left = counts.left_in_group[first] or count_keys(fetch, first, math.min(first + GROUP_SIZE - 1, #fetch.names))
-    counts.by_queue[position] = left > 0 and count_keys(fetch, position, position) or 0
-    counts.left_in_group[first] = left - counts.by_queue[position]
-  end
-  return counts.by_queue[position]
-end
-
 -- Return whether the queue at a position is known to have no queued job. This asks for the keys that hold the jobs, and
 -- not for a counter, which could be wrong.
 function selection.is_known_empty(fetch, position)
-  if not (fetch.expects_empty or fetch.met_empty) or is_promising(fetch, position) then
+  if not (fetch.expects_empty or fetch.met_empty) or count_own_places(fetch, position) > 0 then
     return false
   end
-  local count = is_grouped(fetch, position) and count_keys_in_group(fetch, position)
-    or redis.call('EXISTS', unpack(KEYS, fetch.first_key[position], fetch.first_key[position + 1] - 1))
-  fetch.met_empty = fetch.met_empty or count == 0 or nil
-  return count == 0
+  fetch.met_empty = true
+  return true
 end
 
 -- Pop the next job of the queue at a position, highest priority first. Only the priorities with the indexes `first` to
--- `last` are tried. Returns a partial reservation and the job's record, or for a job from Kombu's list nil and its
--- message. Returns nil if no such job may run.
+-- `last` are tried. Returns a partial reservation, the job's record if it has one yet, and its message if it comes from
+-- Kombu's list. Returns nil if no such job may run.
 local function pop_queue(fetch, position, first, last)
   local queue = fetch.names[position]
   if is_standing_by(fetch, queue) or selection.is_known_empty(fetch, position) then
@@ -166,13 +191,13 @@ end
 
 -- Return whether the queue at a position has a message in Kombu's lists, or an eligible tenant.
 local function has_jobs(fetch, position)
-  if redis.call('EXISTS', unpack(KEYS, fetch.first_key[position], fetch.first_key[position + 1] - 1)) > 0 then
+  if count_places(fetch, position, position) == 0 then
+    return false
+  elseif redis.call('EXISTS', unpack(KEYS, fetch.first_key[position], fetch.first_key[position + 1] - 1)) > 0 then
     return true
   end
   local queue = fetch.names[position]
-  local digits = fetch.priorities[position]
-  local has_subqueues = fetch.options[position] and require('queues').has_subqueues(queue, digits)
-  return has_subqueues and require('fair_share').has_eligible(queue, digits)
+  return fetch.options[position] and require('fair_share').has_eligible(queue, fetch.priorities[position])
 end
 
 -- Set the marker of the queue at a position, for the next idle worker. After an empty fetch, any jobs that are left may

@@ -97,7 +97,8 @@ local function reserve_next(fetch)
     return nil
   end
   reservation.queue = fetch.names[position]
-  reservation.met_empty = fetch.met_empty
+  -- A slot that was idle has probably taken the only job.
+  reservation.met_empty = fetch.met_empty or not fetch.previous or nil
   reservation.tag = reservation.tag or reservations.build_tag(worker_id, slot)
   if not job then
     job = jobs.create_unpacked(reservation.queue, reservation.priority, message, require('messages').decode(message))
@@ -138,9 +139,9 @@ local fetch = {
   last_position = worker.round_robin,
   stored_turns = worker.turns,
 }
-selection.read_queues(fetch, FIRST_QUEUE_ARGUMENT)
+local may_have_jobs = selection.read_queues(fetch, FIRST_QUEUE_ARGUMENT)
 local job, job_queue
-if worker.registered ~= 'draining' then -- See heartbeat.lua.
+if may_have_jobs and worker.registered ~= 'draining' then -- See heartbeat.lua.
   job, job_queue = reserve_next(fetch)
 end
 if not job then

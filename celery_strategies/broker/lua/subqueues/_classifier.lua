@@ -21,6 +21,14 @@ local function read_plan(tenant, envelope, options, earlier, is_due)
   return has_plan and require('plans').read(envelope, options, earlier, is_due) or earlier
 end
 
+-- Store the plan in a decoded message of a tenant, if it has one. `is_due` is for a job that has waited for its ETA.
+function classifier.record_plan(tenant, envelope, options, is_due)
+  local plan = read_plan(tenant, envelope, options, nil, is_due)
+  if plan then
+    require('plans').record(tenant, plan, options)
+  end
+end
+
 -- Note a tenant whose subqueue has just grown past a power of two, so that a snapshot finds a flood among any number of
 -- tenants. Each power has 16 fields, so only a tenant about as large can take another's place.
 local function note_if_large(queue, tenant, length, added)
@@ -191,10 +199,7 @@ function classifier.enqueue_due(job, for_kombu)
     job.unsorted = is_plain or nil
     job.was_scheduled = true
     subqueues.push(job, tenant, { due = not is_ordered, weight = weight })
-    local plan = read_plan(tenant, envelope, options, nil, true)
-    if plan then
-      require('plans').record(tenant, plan, options)
-    end
+    classifier.record_plan(tenant, envelope, options, true)
   end
 end
 
