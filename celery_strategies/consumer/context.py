@@ -23,6 +23,7 @@ from celery_strategies.broker.probe import probe_server
 from celery_strategies.broker.store import Store
 from celery_strategies.ipc.control_log import AddQueue, RemoveQueue
 from celery_strategies.ipc.credentials import CredentialRelay
+from celery_strategies.ipc.dormancy import DORMANT_THREAD_INTERVAL
 from celery_strategies.ipc.shared import SharedState, WorkerConfig
 from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL, Settings
 from celery_strategies.sidecar.context import SidecarConfig
@@ -227,7 +228,7 @@ class WorkerContext(SlotContext):
     ) -> None:
         """Call *function* every ``BACKGROUND_INTERVAL`` in a daemon thread, until the worker has stopped.
 
-        While the worker is dormant, the calls are as rare as its heartbeats. Under gevent and eventlet, the thread is a
+        While the worker is dormant, the calls are rarer. Under gevent and eventlet, the thread is a
         greenlet. *native* avoids that under gevent.
         """
 
@@ -239,8 +240,8 @@ class WorkerContext(SlotContext):
                     function()
                 except Exception:  # The children that this thread has forked would die with it.
                     logger.exception("Unexpected error in the %s thread", name)
-                timeout = self.info.dormant_interval
-                if not self.table.worker.is_dormant or wait_readable([dormancy_ended], timeout):
+                is_awake = not self.table.worker.is_dormant
+                if is_awake or wait_readable([dormancy_ended], DORMANT_THREAD_INTERVAL):
                     time.sleep(BACKGROUND_INTERVAL)
             os.close(dormancy_ended)
 

@@ -1,7 +1,7 @@
-"""The state in which a worker without jobs saves work, for Redis and for its own machine.
+"""The state in which a worker without jobs lets its processes sleep.
 
-A *dormant* worker sends fewer heartbeats, puts off its maintenance, and lets its background threads sleep. A new job
-starts as promptly as ever. Only the sidecar begins this state, when Redis agrees. Any process ends it.
+A *dormant* worker supervises its slots less often, and puts off the maintenance of its queues. Its heartbeats go on as
+ever, and a new job starts as promptly. Only the sidecar begins this state. Any process ends it.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from celery_strategies.ipc.wakeup import WakeupPipe
 DORMANCY_DELAY = 2
 #: The shortest interval of the main thread's timers while the worker is dormant, in seconds. Celery has one as well.
 MIN_TIMER_INTERVAL = 1
+#: The interval of the background threads in that state, in seconds. Its end wakes them at once.
+DORMANT_THREAD_INTERVAL = 2.5
 
 
 def get_interval(worker: WorkerState, usual: float) -> float:
@@ -38,17 +40,19 @@ class Dormancy:
         self.ended = WakeupPipe(fds)
         self._sidecar_wakeup = sidecar_wakeup
 
-    def may_begin(self) -> bool:
+    def _is_quiet(self) -> bool:
         """Return whether the worker has had no job and no other activity for ``DORMANCY_DELAY``."""
         is_recent = time.monotonic() < self._worker.active_at + DORMANCY_DELAY
         return not (is_recent or self._worker.stopping or self._table.count_busy())
 
-    def begin(self) -> None:
-        """Make the worker dormant, unless it has been active meanwhile."""
+    def begin_if_quiet(self) -> None:
+        """Make the worker dormant, unless it has been active lately."""
+        if not self._is_quiet():
+            return
         self.ended.drain(4096)
         self._worker.is_dormant = True
         # After the flag is set, because a slot that has fetched a moment ago has not seen it.
-        if not self.may_begin():
+        if not self._is_quiet():
             self.end()
 
     def note_activity(self) -> None:

@@ -79,7 +79,7 @@ class WorkerState(SharedStruct):
     warned_about_producer: bool
     #: When the sidecar last reached Redis.
     heartbeat_at: float
-    #: Whether a slot's call to Redis has failed since then.
+    #: Whether a slot's call to Redis, or the wait for markers, has failed since then.
     has_failed_call: bool
     #: When Redis last answered a fetch of any slot, and since when all fetches have failed. Either may be 0.
     fetched_at: float

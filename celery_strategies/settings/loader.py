@@ -212,7 +212,7 @@ def _find_conflicts(
             requirement = f"must be below the lowest number of priority levels, which is {fewest}"
             yield conflict("default_priority", requirement)
 
-    if HEARTBEATS_PER_LEASE * settings.heartbeat_interval > settings.lease:
+    if HEARTBEATS_PER_LEASE * (settings.heartbeat_interval or 0) > settings.lease:
         lease = f"{keys.get('lease', 'strategies_lease')} ({settings.lease:g})"
         yield conflict("heartbeat_interval", f"must be at most a quarter of {lease}")
 

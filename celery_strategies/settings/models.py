@@ -195,7 +195,7 @@ class Settings:
         lease: Length of a worker's lease, in seconds.
         short_lease: Length of the lease while a single active consumer's queue, or a standby, waits for its end.
             This is not a setting. It equals ``lease`` if that is set.
-        heartbeat_interval: Seconds between two renewals of the lease.
+        heartbeat_interval: Seconds between two renewals of the lease. By default, that follows from the lease.
         lost_job_grace: Seconds for which the started jobs of a worker without a lease are not reported as lost.
         unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
         keep_succeeded: How many succeeded, cancelled and expired jobs each queue keeps.
@@ -231,7 +231,7 @@ class Settings:
     max_deliveries: int = 5
     lease: float = 30.0
     short_lease: float = 10.0
-    heartbeat_interval: float = MIN_HEARTBEAT_INTERVAL
+    heartbeat_interval: float | None = None
     lost_job_grace: float = 300.0
     unknown_task_grace: float = 15.0
     keep_succeeded: int = 0

@@ -8,6 +8,8 @@ from celery_strategies.broker.store import Store
 
 logger = logging.getLogger(__name__)
 
+#: Seconds between two checks.
+CHECK_INTERVAL = 10
 #: Seconds until the next check after a warning, or if the server's policy spares the jobs.
 QUIET_INTERVAL = 600
 
@@ -28,6 +30,7 @@ class EvictionMonitor:
         if not policy.startswith("allkeys"):
             self._next_check = now + QUIET_INTERVAL
             return
+        self._next_check = now + CHECK_INTERVAL
         count = int(self._store.get_server_info("stats").get("evicted_keys", 0))
         if self._count is not None and count > self._count:
             self._next_check = now + QUIET_INTERVAL

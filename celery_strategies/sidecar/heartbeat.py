@@ -25,7 +25,6 @@ def send_heartbeat(
     queues: Mapping[str, QueueOptions],
     *,
     renew_locks: bool = False,
-    wants_dormancy: bool = False,
 ) -> HeartbeatReply:
     """Send a worker's current state to Redis. Log if the worker has lost its lease, or Redis its data.
 
@@ -49,7 +48,6 @@ def send_heartbeat(
         options=queues.values(),
         task_names=config.task_names,
         renew_locks=renew_locks,
-        wants_dormancy=wants_dormancy,
     )
     table.worker.lease_id = reply.lease_id
     table.worker.epoch = reply.epoch
@@ -76,8 +74,6 @@ class Heartbeat:
     def __init__(self, context: SidecarContext) -> None:
         self._context = context
         self.next_run = 0.0
-        #: Whether a slot was able to fetch at the last heartbeat.
-        self.can_fetch = False
         self._sent_at = 0.0
         self._is_first = True
         self._reported_stopping = False
@@ -88,12 +84,11 @@ class Heartbeat:
     def is_due(self, now: float) -> bool:
         """Return whether the interval has passed, or a shutdown has begun since the last heartbeat.
 
-        Shortens the interval when a dormancy has ended, so that a new job has a whole lease.
+        Shortens the interval after a failed call, because Redis may have forgotten the worker.
         """
         worker = self._context.table.worker
-        interval = self._context.info.heartbeat_interval
-        if not worker.is_dormant:
-            self.next_run = min(self.next_run, self._sent_at + interval)
+        if worker.has_failed_call:
+            self.next_run = min(self.next_run, self._sent_at + MIN_HEARTBEAT_INTERVAL)
         return now >= self.next_run or worker.stopping != self._reported_stopping
 
     def on_connect(self) -> None:
@@ -101,16 +96,11 @@ class Heartbeat:
         self.next_run = 0.0
         self._is_first = True
 
-    def on_notification(self) -> None:
-        """Shorten a long interval after a slot's failed call. Redis may have forgotten the worker."""
-        if self._context.table.worker.has_failed_call:
-            self.next_run = min(self.next_run, self._sent_at + MIN_HEARTBEAT_INTERVAL)
-
     def send(self, now: float) -> HeartbeatReply | None:
         """Send a heartbeat and return the reply, or None while the main process is suspended.
 
-        Plans the next heartbeat in either case. Renews the locks only if a slot can fetch. On the reply, begins
-        or ends the dormancy, reports a changed lock state, and logs problems.
+        Plans the next heartbeat in either case. Renews the locks only if a slot can fetch. On the reply,
+        reports a changed lock state, and logs problems.
         """
         context = self._context
         table = self._context.table
@@ -124,18 +114,10 @@ class Heartbeat:
         is_fetching = fetch_count != self._fetch_count
         self._fetch_count = fetch_count
         # An idle slot that leaves a wakeup unread is stuck.
-        self.can_fetch = table.has_idle_slot() and (
-            is_fetching or not context.slot_wakeup.is_pending()
-        )
+        can_fetch = table.has_idle_slot() and (is_fetching or not context.slot_wakeup.is_pending())
         is_ready = table.is_ready()
         expects_work = is_ready and table.worker.target_slots and not table.worker.stopping
-        if (
-            self._is_first
-            or not expects_work
-            or is_fetching
-            or self.can_fetch
-            or self._is_running_job()
-        ):
+        if self._is_first or not expects_work or is_fetching or can_fetch or self._is_running_job():
             table.worker.responsive_at = now
         # A worker that cannot fetch lets its locks expire, so that another worker can take over.
         reply = send_heartbeat(
@@ -143,14 +125,8 @@ class Heartbeat:
             context.config,
             table,
             context.control_log.options,
-            renew_locks=self.can_fetch,
-            wants_dormancy=(self.can_fetch or not table.count_slots())
-            and context.dormancy.may_begin(),
+            renew_locks=can_fetch,
         )
-        if reply.is_dormant:
-            context.dormancy.begin()
-        else:
-            context.dormancy.end()
         table.worker.heartbeat_at = now
         if is_ready:  # Until then, the worker is shown as starting, and renews no locks.
             # Workers that start or reconnect together must not stay in step.
@@ -161,6 +137,7 @@ class Heartbeat:
         if reply.locks != self._reported_locks:
             self._reported_locks = reply.locks
             context.reports.send(reply.locks)
+            context.dormancy.note_activity()  # The main process must read that report.
         self._log_problems(reply.problems, now)
         return reply
 

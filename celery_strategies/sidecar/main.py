@@ -23,7 +23,6 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.sentinel import watch_sentinels
 from celery_strategies.ipc.control_log import AddQueue, ControlCommand, RemoveQueue
 from celery_strategies.ipc.reports import LogReport, ReportWriter
-from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL
 from celery_strategies.sidecar.context import SidecarContext
 from celery_strategies.sidecar.evictions import EvictionMonitor
 from celery_strategies.sidecar.health import answer_probes
@@ -37,15 +36,15 @@ logger = logging.getLogger(__name__)
 
 #: In seconds.
 RECONNECT_DELAY = 0.2
-MAINTENANCE_INTERVAL = 10
+MAINTENANCE_INTERVAL = 25
 STARVATION_LOG_INTERVAL = 600
-#: A worker with many queues maintains them less often, but each within 30 s.
-SECONDS_PER_QUEUE = 0.1
-MAX_INTERVAL_FOR_QUEUES = 28
 #: Seconds between two maintenances of a worker that has been dormant since the last one.
 DORMANT_MAINTENANCE_INTERVAL = 300
-#: The longest time between two promotions while a job is scheduled, in seconds. The machine's clock may be set forward.
-MAX_PROMOTION_DELAY = 60
+#: Seconds between two polls of a worker whose slots keep fetching. Other workers poll with each heartbeat.
+POLL_INTERVAL = 0.5
+#: The longest time between two promotions while a job is scheduled, in seconds. Another worker may have scheduled an
+#: earlier job and died, or the machine's clock may be set forward.
+MAX_PROMOTION_DELAY = 5
 #: Queues for each call of ``maintain_queues``.
 MAINTENANCE_BATCH_SIZE = 25
 
@@ -139,6 +138,7 @@ class Sidecar:
             self._start_requested_work(reply)
             self._start_periodic_work(now, reply)
             self._poll(now)
+            self.context.dormancy.begin_if_quiet()
         elif now >= self._poll_at:
             self._poll(now, only_after_fetch=True)
         for duty in self._duties:
@@ -152,14 +152,13 @@ class Sidecar:
 
     def _start_periodic_work(self, now: float, reply: HeartbeatReply) -> None:
         """Start the work whose interval has passed."""
-        usual = min(reply.interval, self.context.info.heartbeat_interval)
-        # A dormant worker saves on repairs only if no job waits, since it may be waiting for one of them.
-        is_due = self.recoverer.is_due(now, usual if self._has_jobs else reply.interval)
-        if reply.needs_refresh or is_due:
-            self._operations.setdefault("repair", self.recoverer.run_periodic_repairs(now, usual))
-        for_queues = min(len(self.context.queue_names) * SECONDS_PER_QUEUE, MAX_INTERVAL_FOR_QUEUES)
-        interval = max(MAINTENANCE_INTERVAL, for_queues)
-        if reply.is_dormant and self._worker.active_at < self._maintained_at:
+        self._evictions.check(now)
+        if reply.needs_refresh or now >= self.recoverer.next_refresh:
+            self._operations.setdefault("refresh", self.recoverer.refresh_reservations(now))
+        if self._has_jobs and now >= self.recoverer.next_prune:
+            self._operations.setdefault("prune", self.recoverer.prune_running(now))
+        interval = MAINTENANCE_INTERVAL
+        if self._worker.is_dormant and self._worker.active_at < self._maintained_at:
             interval = DORMANT_MAINTENANCE_INTERVAL
         if now >= self._maintained_at + interval:
             self._operations.setdefault("maintain", self._maintain())
@@ -187,7 +186,6 @@ class Sidecar:
         pending = list(self.context.control_log.queues)
         if pending:  # A starting worker has none yet.
             self._maintained_at = time.monotonic()
-            self._evictions.check(self._maintained_at)
         while pending:
             stalled_seconds = self.context.store.maintain_queues(pending[:MAINTENANCE_BATCH_SIZE])
             del pending[: len(stalled_seconds)]
@@ -230,18 +228,17 @@ class Sidecar:
     def _poll(self, now: float, *, only_after_fetch: bool = False) -> None:
         """Look for work that no marker announces, and pass it to a slot or to the duty that does it.
 
-        A fetch can make such work, for example by using up a rate. So a busy worker also polls between rare heartbeats.
+        A fetch can make such work, for example by using up a rate. So a busy worker also polls between heartbeats.
         """
         context = self.context
-        self._poll_at = now + MIN_HEARTBEAT_INTERVAL
+        self._poll_at = now + POLL_INTERVAL
         previous, self._fetch_count = self._fetch_count, context.table.count_fetches()
         if only_after_fetch and self._fetch_count == previous:
             return
         queues = context.control_log.queues
-        # With a promotion planned, timers are no news. The worker that schedules an earlier job promotes it or sets a
-        # marker, and if that worker dies, the end of its lease ends this dormancy.
+        # With a promotion planned, timers are no news. Whoever schedules an earlier job promotes it or sets a marker.
         has_plan = self._worker.promote_at < math.inf and self._worker.waits_for_marker
-        if self._worker.is_dormant and not context.store.has_work(queues, with_timers=not has_plan):
+        if not context.store.has_work(queues, with_timers=not has_plan):
             self._has_jobs = False
             return
         work = context.store.find_pending_work(queues, context.tenant_queues)
@@ -249,7 +246,8 @@ class Sidecar:
         if work.has_unreported_jobs:
             self._worker.has_unreported_jobs = True
         # A marker may be lost, and none is set when a lock expires.
-        if self.heartbeat.can_fetch and (work.has_jobs or work.has_unreported_jobs):
+        can_wake = context.table.has_idle_slot() and not context.slot_wakeup.is_pending()
+        if can_wake and (work.has_jobs or work.has_unreported_jobs):
             context.slot_wakeup.notify()
         if work.has_timers:
             self._worker.needs_promotion = True  # The worker that scheduled a job may be gone.
@@ -273,8 +271,7 @@ class Sidecar:
         markers = [self.waker.connection.fileno()] if self.waker.connection else []
         wait_readable([*markers, *self._interrupt_fds], self.next_run - time.monotonic())
         self.waker.run()  # Before the other duties, because a job may be waiting.
-        if self.context.sidecar_wakeup.drain(4096):
-            self.heartbeat.on_notification()
+        self.context.sidecar_wakeup.drain(4096)
 
     def _on_redis_error(self, error: Exception) -> None:
         """Log a failed call, disconnect, and wait before the next attempt."""

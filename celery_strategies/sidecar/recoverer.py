@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import os
 import signal
 import time
@@ -16,10 +15,10 @@ from celery_strategies.sidecar.context import SidecarContext
 
 logger = logging.getLogger(__name__)
 
-#: A worker's reservations are refreshed once in this many heartbeat intervals.
-HEARTBEATS_PER_REFRESH = 8
-#: One worker in the fleet checks the running jobs of all limits once in this many heartbeat intervals.
-HEARTBEATS_PER_PRUNE = 20
+#: Seconds between two refreshes of a worker's reservations, unless a heartbeat asks for one.
+REFRESH_INTERVAL = 30
+#: While jobs wait, one worker of the fleet checks the running jobs of all limits once in this many seconds.
+PRUNE_INTERVAL = 10
 #: Seconds between two runs of Kombu's recovery for stock workers.
 STOCK_RESTORE_INTERVAL = 60
 #: Seconds between two attempts to unregister a dead main process.
@@ -31,28 +30,23 @@ class Recoverer:
 
     def __init__(self, context: SidecarContext) -> None:
         self._context = context
-        self._last_run = -math.inf
-        self._last_prune = time.monotonic()
+        #: When :meth:`refresh_reservations` and :meth:`prune_running` are due, in ``time.monotonic()`` seconds.
+        self.next_refresh = 0.0
+        self.next_prune = time.monotonic() + PRUNE_INTERVAL
         self._next_stock_restore = time.monotonic() + STOCK_RESTORE_INTERVAL
 
-    def is_due(self, now: float, heartbeat_interval: float) -> bool:
-        """Return whether the repairs must run now."""
-        return now >= self._last_run + HEARTBEATS_PER_REFRESH * heartbeat_interval
+    def prune_running(self, now: float) -> Iterator[None]:
+        """Free the places in limits that no job holds, or a waiting job has kept too long. Yields between batches."""
+        self.next_prune = now + PRUNE_INTERVAL
+        for _ in self._context.store.prune_running_in_batches(1000 * PRUNE_INTERVAL):
+            yield
 
-    def run_periodic_repairs(self, now: float, heartbeat_interval: float) -> Iterator[None]:
-        """Refresh this worker's reservations, and repair the running jobs of limits. Yields between batches.
-
-        Also restores the jobs of dead stock workers, if that is due.
-        """
+    def refresh_reservations(self, now: float) -> Iterator[None]:
+        """Refresh this worker's reservations, and restore those of dead stock workers. Yields between batches."""
         context = self._context
         for _ in context.store.refresh_reservations_in_batches(context.worker_id):
             yield
-        self._last_run = now
-        prune_interval = HEARTBEATS_PER_PRUNE * heartbeat_interval
-        if now >= self._last_prune + prune_interval:
-            self._last_prune = now
-            for _ in context.store.prune_running_in_batches(round(1000 * prune_interval)):
-                yield
+        self.next_refresh = now + REFRESH_INTERVAL
         if now >= self._next_stock_restore:
             self._next_stock_restore = now + STOCK_RESTORE_INTERVAL
             try:

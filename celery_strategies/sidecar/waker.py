@@ -66,7 +66,7 @@ class Waker:
         except ConnectionLost:
             self.disconnect()
             self._connect_at = now + RECONNECT_DELAY
-            self._context.dormancy.note_activity()  # Redis may have restarted, or failed over.
+            self._worker.has_failed_call = True  # Redis may have restarted, or failed over.
         self._poll(now)
 
     def disconnect(self) -> None:

@@ -19,15 +19,13 @@ from celery_strategies.stats.store import (
 )
 
 #: Seconds between two reports of a busy worker. A machine that fails loses the usage since the last one.
-REPORT_INTERVAL = 1
-#: In that time, a queue gets at most this many reports. A worker also sends at most this many.
+REPORT_INTERVAL = 5
+#: In a second, a queue gets at most this many reports. A worker also sends at most this many.
 MAX_REPORTS = 20
 #: Seconds between two reports for a queue that starts no jobs. Its jobs can still fail, and a report dates that.
 IDLE_REPORT_INTERVAL = 60
 #: Seconds between two reports for a queue that has a backlog and runs nothing. Each report notes the backlog.
 BACKLOG_INTERVAL = 10
-#: Seconds between two compactions for queues that run only long jobs. Their logs grow in step, and would cause bursts.
-QUIET_COMPACTION_INTERVAL = 20
 
 
 class UsageReporter:
@@ -41,15 +39,12 @@ class UsageReporter:
         self._next_backlog_report = time.monotonic() + BACKLOG_INTERVAL
         #: The queues whose last report may have had a backlog. They get one more, which shows that it is gone.
         self._had_backlog = set[str]()
-        #: The queues that wait for such a compaction.
-        self._quiet_queues = deque[str]()
-        self._next_quiet_compaction = 0.0
         #: The reports that Redis has not confirmed, each after its number and its queue.
         self._unconfirmed = deque[tuple[int, str, UsageByTenant]]()
 
     def on_heartbeat(self, reply: HeartbeatReply) -> None:
         """Adapt the interval to the number of workers that share a queue with this one."""
-        self._interval = REPORT_INTERVAL * max(1, (1 + reply.competitors) / MAX_REPORTS)
+        self._interval = max(REPORT_INTERVAL, (1 + reply.competitors) / MAX_REPORTS)
 
     def run(self, store: Store) -> Iterator[None]:
         """Send what the slots have run since the last report, yielding between the steps.
@@ -61,15 +56,12 @@ class UsageReporter:
         yield from self._send(store)
         reports = self._collect(store)
         busy_queues = sum(bool(report.tenants) for report in reports.values())
-        self.next_run += REPORT_INTERVAL * (max(0, busy_queues - 1) // MAX_REPORTS)
+        self.next_run = max(self.next_run, time.monotonic() + busy_queues / MAX_REPORTS)
         state = self._worker.table.worker
         for queue, report in reports.items():
             state.usage_report_number += 1
             self._unconfirmed.append((state.usage_report_number, queue, report))
         yield from self._send(store)
-        if self._quiet_queues and time.monotonic() >= self._next_quiet_compaction:
-            self._next_quiet_compaction = time.monotonic() + QUIET_COMPACTION_INTERVAL
-            yield from compact_log(store, self._quiet_queues.popleft())
 
     def finish(self, store: Store) -> None:
         """Send a last report, without yielding."""
@@ -82,11 +74,8 @@ class UsageReporter:
             is_log_due = send_report(store, self._worker.worker_id, number, queue, report)
             self._unconfirmed.popleft()
             yield
-            has_only_long_jobs = report.tenants and not report.total.starts
-            if is_log_due and not has_only_long_jobs:
+            if is_log_due:
                 yield from compact_log(store, queue)
-            elif is_log_due and queue not in self._quiet_queues:
-                self._quiet_queues.append(queue)
 
     def _find_due_queues(self, store: Store) -> list[str]:
         """Return the queues that need a report now, even if this worker has run none of their jobs."""

@@ -761,6 +761,7 @@ class Simulation:
             slots=worker.slots,
             lost_job_grace=LOST_JOB_GRACE_MS / 1000,
             keep_succeeded=self.keep_succeeded,
+            heartbeat_interval=2.5,
         )
 
     def send_heartbeats(self) -> None:
@@ -777,10 +778,9 @@ class Simulation:
                 info,
                 options=options.values(),
                 renew_locks=renew,
-                wants_dormancy=not renew,
             )
-            if renew or any(options[queue].single_active for queue in info.queues):
-                assert (reply.is_dormant, reply.interval) == (False, 0.5), "a lock owner is dormant"
+            has_lock = any(options[queue].single_active for queue in info.queues)
+            assert reply.interval == (0.5 if has_lock else info.heartbeat_interval), "wrong pace"
             for queue in reply.queues_to_unblock:
                 self.store.unblock_tenants(queue)
             held = {}

@@ -100,6 +100,24 @@ def test_the_interval_and_the_lease_are_as_set_unless_a_lock_depends_on_the_inte
     assert (reply.interval, reply.competitors) == (0.5, 299)
 
 
+@pytest.mark.parametrize(("lease", "interval"), [(2, 0.5), (12, 1), (30, 2.5), (3600, 2.5)])
+def test_the_default_interval_follows_the_lease(fleet: Fleet, lease, interval):
+    assert fleet.heartbeat("worker", lease=lease, heartbeat_interval=None).interval == interval
+
+
+def test_a_standby_and_its_preferred_worker_beat_quickly_until_one_is_removed(fleet: Fleet, clock):
+    def get_interval(name: str, priority: int) -> float:
+        options = {"consumer_priority": priority, "lease": 30, "heartbeat_interval": None}
+        return fleet.heartbeat(name, queues=["jobs"], **options).interval
+
+    assert get_interval("preferred", 1) == 2.5
+    assert get_interval("standby", 0) == get_interval("preferred", 1) == 0.5
+    clock.advance(5)
+    assert get_interval("standby", 0) == 0.5, "it has yet to recover the silent worker's jobs"
+    fleet.store.unregister("preferred")
+    assert get_interval("standby", 0) == 2.5
+
+
 def test_a_backward_step_of_the_clock_shortens_the_leases_of_a_large_fleet(fleet: Fleet, set_clock):
     for number in range(400):
         fleet.heartbeat(f"other {number}")

@@ -33,10 +33,14 @@ MUTATIONS = {
         "previous and previous.tag ~= acked_tag",
         "previous and acked_tag == ''",
     ),
-    "lock-owner-becomes-dormant": Mutation(
-        "broker/lua/workers/heartbeat.lua",
-        "if #registration.single_active > 0 then",
-        "if #registration.single_active > 0 and not dormant_interval_ms then",
+    "lock-owner-beats-slowly": Mutation(
+        "broker/lua/workers/_registration.lua", "if #single_active > 0 then", "if false then"
+    ),
+    "waiting-message-stays-unpacked": Mutation("broker/lua/jobs/_jobs.lua", "job.unpacked = true"),
+    "lone-job-overtakes-sorted-ones": Mutation(
+        "broker/lua/delivery/_dequeue.lua",
+        "length == 1 and not queues.has_subqueues(queue, priorities)",
+        "length == 1",
     ),
     "long-jobs-shut-their-queue-out": Mutation(
         "broker/lua/delivery/_least_busy.lua", "(count > lowest or had_slot)", "had_slot"

@@ -10,7 +10,7 @@ from celery_strategies.broker.store.base import BaseStore
 from celery_strategies.consumer import slot
 from celery_strategies.ipc import dormancy
 from celery_strategies.ipc.table import Phase
-from celery_strategies.sidecar import main, waker
+from celery_strategies.sidecar import main, recoverer, waker
 
 
 class IdleWorker:
@@ -60,14 +60,14 @@ class IdleWorker:
 @pytest.fixture
 def start(make_worker, clock, monkeypatch):
     """Start an :class:`IdleWorker`. The clock is stopped, so no poll hides a lost marker."""
-    for module in (dormancy, slot, main, waker):
+    for module in (dormancy, slot, main, recoverer, waker):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=clock.time, sleep=None))
     monkeypatch.setattr(main, "wait_readable", lambda *_: None)
     fleet, calls, run_script = [], [], BaseStore.run_script
 
     def record(store, name, *arguments, **options):
         # The statistics follow the real time, and not the jobs.
-        if name not in ("add_report", "read_usage", "write_usage"):
+        if name not in ("add_report", "read_usage", "write_usage", "find_backlogs"):
             calls.append(name)
         return run_script(store, name, *arguments, **options)
 

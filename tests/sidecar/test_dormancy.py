@@ -1,14 +1,14 @@
-"""A worker without jobs costs Redis little, and is as quick as a busy one to start and to recover jobs."""
+"""A worker's upkeep costs Redis little, with jobs or without. One without jobs also lets its processes sleep."""
 
 from __future__ import annotations
 
 import time
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
 
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.worker.pools.base import SlotPool
 from tests.support.processes import count_wakeups
 from tests.support.waiting import wait_until
@@ -20,6 +20,12 @@ FIVE_QUEUES = "jobs,b,c,d,e"
 def redis(start_redis):
     """A server of the test's own, so that no client of an earlier test adds to the counts."""
     return start_redis(keep=False)
+
+
+@pytest.fixture
+def start(start):
+    """Start workers with the default lease, on which their pace depends."""
+    return partial(start, strategies_lease=None)
 
 
 @pytest.fixture
@@ -41,16 +47,16 @@ def is_dormant(idle):
 
 
 @pytest.mark.parametrize("has_scheduled_job", [False, True])
-def test_a_dormant_worker_sends_a_heartbeat_four_times_a_lease_and_little_else(
+def test_a_dormant_worker_sends_its_heartbeats_and_little_else(
     start, send, wait, has_scheduled_job
 ):
     idle = start(FIVE_QUEUES, strategies_fair_share=True)
     send("a", tenant="a", countdown=3600 * has_scheduled_job)
     wait(idle, 15)
     calls = wait(idle, 60)
-    assert calls.count("heartbeat") == 24
-    assert calls.count("promote_scheduled") == has_scheduled_job
-    assert set(calls) <= {"heartbeat", "promote_scheduled", "refresh_reservations", "prune_running"}
+    assert calls.count("heartbeat") == 24 + 1, "it registers again once"
+    assert calls.count("promote_scheduled") == 12 * has_scheduled_job
+    assert set(calls) <= {"heartbeat", "promote_scheduled", "refresh_reservations"}
 
 
 def test_a_dormant_worker_still_does_its_maintenance(start, wait):
@@ -59,9 +65,12 @@ def test_a_dormant_worker_still_does_its_maintenance(start, wait):
     assert wait(idle, 305).count("maintain_queues") == 1
 
 
-def test_limits_are_checked_as_often_as_ever_while_a_job_waits(redis, start, send, wait, command):
+@pytest.mark.parametrize("interval", [None, 0.5, 2.5, 5])
+def test_limits_are_checked_every_ten_seconds_while_a_job_waits(
+    redis, start, send, wait, command, interval
+):
     # That check takes a lock back from a job that has long waited with it.
-    idle = start(strategies_fair_share=True)
+    idle = start(strategies_fair_share=True, strategies_heartbeat_interval=interval)
     command("pause --queue jobs")
     send("a", tenant="a")
     wait(idle, 15)
@@ -70,20 +79,36 @@ def test_limits_are_checked_as_often_as_ever_while_a_job_waits(redis, start, sen
     assert redis.client.pttl("strategies:running_pruned") <= 10_000, "others may check, too"
 
 
-def test_a_job_starts_at_once_and_with_a_whole_lease(start, send, wait, clock):
+@pytest.mark.parametrize("seconds", [0, 60], ids=["short jobs", "long jobs"])
+def test_jobs_start_at_once_and_do_not_change_the_pace(start, send, log, wait, seconds):
+    idle = start(slots=10)
+    wait(idle, 5)
+    assert is_dormant(idle)
+    calls = []
+    for number in range(10):
+        send(f"a{number}", "jobs", "work", seconds)
+        calls += idle.run()
+        assert len(log.read()) == number + 1
+        calls += wait(idle, 1)
+    assert calls.count("heartbeat") == 4
+
+
+def test_a_dormant_worker_warns_of_evictions(redis, start, wait, caplog):
+    redis.client.config_set("maxmemory-policy", "allkeys-lru")
     idle = start()
-    while not is_dormant(idle):
-        wait(idle, 0.5)
-    assert wait(idle, 2) == []
-    send("a", "jobs", "work", 60)
-    assert idle.run()[:2] == ["fetch", "heartbeat"]
-    [worker] = get_workers(idle.context.store, clock.time())
-    assert worker.last_heartbeat == pytest.approx(clock.time(), abs=0.01)
-    assert wait(idle, 10).count("heartbeat") >= 20
+    wait(idle, 60)
+    redis.client.config_set("maxmemory-policy", "volatile-lru")  # Spare the test's own keys.
+    redis.client.set("cached page", "", ex=60)
+    redis.client.config_set("maxmemory", 1)
+    wait_until(lambda: redis.client.info("stats")["evicted_keys"])
+    redis.client.config_set("maxmemory", 0)
+    redis.client.config_set("maxmemory-policy", "allkeys-lru")
+    wait(idle, 10)
+    assert "under the policy allkeys-lru, so waiting jobs may be lost" in caplog.text
 
 
 @pytest.mark.parametrize("offset", [0, 0.5, 1, 1.5, 2])
-def test_a_dormant_worker_recovers_a_dead_one_when_its_lease_ends(
+def test_a_dormant_worker_recovers_a_dead_one_within_five_seconds_of_its_lease(
     app, start, send, log, wait, offset
 ):
     app.tasks["work"].acks_late = True
@@ -94,11 +119,11 @@ def test_a_dormant_worker_recovers_a_dead_one_when_its_lease_ends(
     wait(survivor, 15 + offset)
     assert is_dormant(survivor)
     dead.kill()
-    assert "unregister" not in wait(survivor, 9.5)
-    assert "unregister" in wait(survivor, 0.5)
+    assert "unregister" not in wait(survivor, 29.5)
+    assert "unregister" in wait(survivor, 5)
     assert log.read() == ["a", "a"]
     survivor.worker.finish(*survivor.worker.busy_slots)
-    wait(survivor, 3)
+    wait(survivor, 5)
     assert is_dormant(survivor)
 
 
@@ -129,7 +154,7 @@ def test_the_poll_of_a_dormant_worker_replaces_a_lost_marker(start, send, log, w
     assert log.read() == ["a"]
 
 
-def test_a_worker_with_a_single_active_consumer_queue_is_never_dormant(start, wait):
+def test_a_worker_with_a_single_active_consumer_queue_beats_twice_a_second(start, wait):
     idle = start(strategies_single_active_consumer=["jobs"])
     wait(idle, 5)
     assert wait(idle, 5).count("heartbeat") == 10
@@ -148,14 +173,13 @@ def test_a_worker_that_has_scaled_down_to_no_slots_is_dormant_until_a_job_waits(
     assert SlotPool.get_demand(pool) == 2
 
 
-def test_a_closed_connection_ends_the_dormancy(redis, start, wait):
+def test_a_closed_connection_brings_the_next_heartbeat_forward(redis, start, wait):
     idle = start()
-    wait(idle, 5)
-    assert is_dormant(idle)
+    while "heartbeat" not in wait(idle, 0.5):
+        pass
     [blocked] = (each for each in redis.client.client_list() if each["cmd"] == "bzpopmin")
     redis.client.client_kill_filter(_id=blocked["id"])
-    idle.run()
-    assert not is_dormant(idle)
+    assert "heartbeat" in wait(idle, 0.5)
 
 
 def test_a_job_wakes_the_sidecar_and_the_background_threads_until_the_next_dormancy(
@@ -171,21 +195,18 @@ def test_a_job_wakes_the_sidecar_and_the_background_threads_until_the_next_dorma
         assert [each.is_pending() for each in pipes] == [True, True]
 
 
-def test_a_job_that_is_fetched_during_the_heartbeat_ends_the_dormancy(start, send, wait):
+def test_a_job_that_is_fetched_as_the_dormancy_begins_ends_it(start, send, wait):
     idle = start()
-    wait(idle, 1.5)
-    store = idle.sidecar.context.store
-    heartbeat = store.heartbeat
+    pipe = idle.sidecar.context.dormancy.ended
+    drain = pipe.drain
 
-    def fetch_meanwhile(*args, **options):
-        reply = heartbeat(*args, **options)
-        if reply.is_dormant:
-            send("a", "jobs", "work", 60)
-            idle.step(0)
-        return reply
+    def fetch_meanwhile(size):
+        drain(size)
+        send("a", "jobs", "work", 60)
+        idle.step(0)
 
-    store.heartbeat = fetch_meanwhile
-    wait(idle, 1)
+    pipe.drain = fetch_meanwhile
+    wait(idle, 5)
     assert idle.worker.busy_slots == [0]
     assert not is_dormant(idle)
 

@@ -274,7 +274,7 @@ def test_a_record_that_was_cut_short_spoils_no_later_report(worker, send, read):
 def test_a_large_fleet_reports_less_often(worker, monkeypatch):
     monkeypatch.setattr(reporter.time, "monotonic", lambda: 0)
     usage_reporter = reporter.UsageReporter(worker.context)
-    for competitors, interval in {0: 1, 19: 1, 199: 10}.items():
+    for competitors, interval in {0: 5, 99: 5, 199: 10}.items():
         usage_reporter.on_heartbeat(Mock(competitors=competitors))
         usage_reporter.finish(worker.context.store)
         assert usage_reporter.next_run == interval
@@ -292,12 +292,12 @@ def test_many_queues_are_all_reported(app, make_worker, send, monkeypatch):
 
 
 def test_a_worker_with_many_busy_queues_reports_less_often(make_worker, send, monkeypatch):
-    monkeypatch.setattr(reporter, "MAX_REPORTS", 2)
+    monkeypatch.setattr(reporter, "MAX_REPORTS", 0.5)
     monkeypatch.setattr(reporter, "IDLE_REPORT_INTERVAL", 0)
     worker = make_worker("a,b,c,d,e,f,g,h,i")
     usage_reporter = reporter.UsageReporter(worker.context)
     monkeypatch.setattr(reporter, "time", Mock(monotonic=lambda: usage_reporter._next_idle_report))
-    for busy, interval in {"abcde": 3, "ab": 1, "": 1}.items():
+    for busy, interval in {"abcde": 10, "ab": 5, "": 5}.items():
         for queue in busy:
             send("x", queue)
             worker.step()
@@ -393,20 +393,3 @@ def test_the_run_of_a_killed_child_counts(start_worker, send, read, log):
     send("a", "jobs", "die", 2, tenant="acme")
     wait_until(lambda: read().usage.total.starts == 3)
     assert log.read() == ["a"] * 3
-
-
-def test_queues_with_only_long_jobs_take_turns_at_compaction(make_worker, send, clock, monkeypatch):
-    worker = make_worker("a,b,c", slots=3)
-    for queue in "abc":
-        send("long", queue, "work", 600)
-    worker.drain()
-    compact_log = Mock(wraps=reporter.compact_log)
-    monkeypatch.setattr(reporter, "compact_log", compact_log)
-    monkeypatch.setattr(reporter, "time", Mock(monotonic=clock.time))
-    clock.advance(121)
-    usage_reporter = reporter.UsageReporter(worker.context)
-    for count in (1, 1, 2, 2, 3):
-        usage_reporter.finish(worker.context.store)
-        assert compact_log.call_count == count
-        clock.advance(11)
-    assert {call.args[1] for call in compact_log.call_args_list} == set("abc")

@@ -11,9 +11,6 @@ from typing import NamedTuple
 from celery_strategies.broker.models.queues import parse_known_fields
 from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL
 
-#: In seconds. A job whose marker was lost waits for a heartbeat, so a long lease does not raise this.
-MAX_DORMANT_INTERVAL = 2.5
-
 
 @dataclass(frozen=True)
 class WorkerInfo:
@@ -34,8 +31,8 @@ class WorkerInfo:
     lease: float = 10
     #: Seconds after the lease for which the worker's started jobs are not yet reported as lost.
     lost_job_grace: float = 0
-    #: In seconds.
-    heartbeat_interval: float = MIN_HEARTBEAT_INTERVAL
+    #: In seconds. With None, ``_registration.lua`` chooses it.
+    heartbeat_interval: float | None = MIN_HEARTBEAT_INTERVAL
     #: In seconds. A standby worker polls once in three intervals.
     polling_interval: float = 1
     #: In rank order.
@@ -58,11 +55,6 @@ class WorkerInfo:
     #: In seconds, for the tasks that have no time limits of their own.
     soft_time_limit: float | None = None
     time_limit: float | None = None
-
-    @property
-    def dormant_interval(self) -> float:
-        """Seconds between two heartbeats while the worker is dormant."""
-        return max(self.heartbeat_interval, min(self.lease / 4, MAX_DORMANT_INTERVAL))
 
     def encode(self) -> str:
         """Return the description as JSON."""
@@ -98,10 +90,8 @@ class HeartbeatReply(NamedTuple):
     locks: LockState
     #: The queues whose single active consumer is another worker.
     locked_by_others: list[str]
-    #: Seconds until the next heartbeat. The shortest interval if a queue has a single active consumer.
+    #: Seconds until the next heartbeat.
     interval: float
-    #: Whether the worker may be dormant until then.
-    is_dormant: bool
     #: The most other consumers that any of the worker's queues has.
     competitors: int
     #: Whether the worker's reservations must be refreshed before that is next due.

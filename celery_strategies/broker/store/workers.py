@@ -45,7 +45,6 @@ class WorkerOperations(BaseStore):
         options: Iterable[QueueOptions] = (),
         task_names: Sequence[str] = (),
         renew_locks: bool = False,
-        wants_dormancy: bool = False,
     ) -> HeartbeatReply:
         """Register a worker, or renew its lease. The description is sent, in a second call, only if Redis asks for it.
 
@@ -55,13 +54,11 @@ class WorkerOperations(BaseStore):
             options: The options that the worker declares for each queue in *info*.
             task_names: The tasks that the worker knows. They are sent only if Redis lacks them.
             renew_locks: Whether to renew the single active consumer locks that the worker holds.
-            wants_dormancy: Whether the worker asks to become or to stay dormant.
         """
         encoded_info = info.encode()
         declared = [queue_options.encode() for queue_options in options]
         digest = hashlib.sha256("".join([encoded_info, *declared]).encode()).hexdigest()[:20]
-        dormant_ms = int(1000 * info.dormant_interval) if wants_dormancy else None
-        arguments = (worker_id, digest, int(renew_locks), dormant_ms)
+        arguments = (worker_id, digest, int(renew_locks))
         encoded = self.run_script("heartbeat", *arguments)
         if encoded.startswith(b"describe"):
             tasks = json.dumps(task_names) if task_names and encoded.endswith(b"tasks") else None
@@ -75,7 +72,6 @@ class WorkerOperations(BaseStore):
             LockState(held, tuple(sorted(reply["standby"]))),
             list(reply["locked_by_others"]),
             reply["interval_ms"] / 1000,
-            reply["is_dormant"],
             reply["competitors"],
             reply["needs_refresh"],
             list(reply["problems"]),

@@ -120,12 +120,10 @@ end
 
 local delay_ms = math.huge
 for _, queue in ipairs(candidates) do
-  if call('EXISTS', keys.timers(queue), keys.scheduled(queue)) > 0 then
-    local timer_delay_ms = fire_timers(queue)
-    delay_ms = math.min(delay_ms, plan_call(queue, math.min(timer_delay_ms, promote_jobs(queue))))
-    if remaining <= 0 or not budget.has_remaining() then
-      return { 0, call('EXISTS', keys.outbox), queue }
-    end
+  local timer_delay_ms = call('EXISTS', keys.timers(queue)) == 1 and fire_timers(queue) or math.huge
+  delay_ms = math.min(delay_ms, plan_call(queue, math.min(timer_delay_ms, promote_jobs(queue))))
+  if remaining <= 0 or not budget.has_remaining() then
+    return { 0, call('EXISTS', keys.outbox), queue }
   end
 end
 return { delay_ms < math.huge and math.max(0, math.ceil(delay_ms)), call('EXISTS', keys.outbox), false }

@@ -18,9 +18,12 @@ local registration = {}
 -- A standby worker polls once in this many polling intervals.
 local STANDBY_POLL_FACTOR = 3
 -- Registering again restores what was deleted from outside. A worker with many queues does that less often.
-local HEARTBEATS_PER_REGISTRATION = 20
-local TTL_PER_QUEUE_MS = 200
-local MAX_TTL_MS = 300000
+local TTL_MS = 60000
+local TTL_PER_QUEUE_MS = 1000
+-- By default, a worker sends this many heartbeats in a lease. So an outage finds nearly all of the lease left.
+local HEARTBEATS_PER_LEASE = 12
+-- A job whose marker was lost waits for a heartbeat, so a long lease does not raise the default interval beyond this.
+local MAX_DEFAULT_INTERVAL_MS = 2500
 
 -- Return whether a queue has a consumer with a priority below the given one.
 local function has_standby(queue, consumer_priority)
@@ -163,6 +166,30 @@ local function choose_lease(info, single_active)
   return is_awaited and tonumber(info.short_lease) or info.lease
 end
 
+-- Return whether one of a worker's queues has a consumer of another priority. A dead one counts until it is recovered.
+local function has_unequal_consumers(info)
+  for _, queue in ipairs(info.queues) do
+    local above = call('ZCOUNT', keys.consumers(queue), '(' .. info.consumer_priority, '+inf')
+    if above > 0 or has_standby(queue, info.consumer_priority) then
+      return true
+    end
+  end
+  return false
+end
+
+-- Return the time between a worker's heartbeats. It does not depend on whether the worker has jobs.
+local function choose_interval_ms(info, single_active)
+  if #single_active > 0 then
+    return constants.MIN_HEARTBEAT_INTERVAL_MS -- Locks expire after two seconds.
+  elseif tonumber(info.heartbeat_interval) then
+    return math.floor(info.heartbeat_interval * 1000)
+  elseif has_unequal_consumers(info) then
+    return constants.MIN_HEARTBEAT_INTERVAL_MS -- A standby takes over when it sees that a heartbeat is late.
+  end
+  local interval_ms = math.floor(info.lease * 1000 / HEARTBEATS_PER_LEASE)
+  return math.max(constants.MIN_HEARTBEAT_INTERVAL_MS, math.min(MAX_DEFAULT_INTERVAL_MS, interval_ms))
+end
+
 -- Register a worker for its queues. `request` has the digest, encoded_info and options of heartbeat.lua, and whether
 -- the worker missed_heartbeat or the clock_stepped. Returns the stored registration, and the queues for
 -- unblock_tenants.lua.
@@ -189,16 +216,14 @@ function registration.register(worker_id, request)
   local queues_to_unblock = declare_options(worker_id, info, consumed, request.options)
   local standby, preferred = update_standby(worker_id, info, consumed)
   local single_active = release_surplus_locks(worker_id, info.queues, standby)
-  local interval_ms = math.floor(info.heartbeat_interval * 1000)
-  local ttl_ms = math.max(HEARTBEATS_PER_REGISTRATION * interval_ms, #consumed * TTL_PER_QUEUE_MS)
   local result = {
     digest = request.digest,
     revision = redis.call('MGET', keys.revision)[1],
     -- The reply may be lost, so the worker must ask again until the queues are unblocked.
-    expires_at = #queues_to_unblock == 0 and clock.now_ms + math.min(MAX_TTL_MS, ttl_ms) or 0,
+    expires_at = #queues_to_unblock == 0 and clock.now_ms + TTL_MS + #consumed * TTL_PER_QUEUE_MS or 0,
     preferred = preferred,
     lease_ms = math.floor(choose_lease(info, single_active) * 1000),
-    interval_ms = interval_ms,
+    interval_ms = choose_interval_ms(info, single_active),
     standby = standby,
     single_active = single_active,
     competitors = count_consumers(consumed) - 1,

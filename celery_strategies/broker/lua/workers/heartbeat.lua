@@ -1,9 +1,8 @@
 -- Renew a worker's lease and its locks. The cost depends on neither its slots, nor its queues, nor the fleet: only each
 -- queue with a single active consumer adds to it. The work for each queue is in _registration.lua, which runs if the
 -- worker or something that concerns it has changed, and otherwise rarely.
--- ARGV: prefix, worker id, digest of the description, renew locks (0 or 1), the interval with which the worker asks to
---   be dormant (optional; ms), then optionally the description: info (JSON; WorkerInfo in `models`), task names
---   (optional JSON array), and optionally the options (JSON) of each queue
+-- ARGV: prefix, worker id, digest of the description, renew locks (0 or 1), then optionally the description: info
+--   (JSON; WorkerInfo in `models`), task names (optional JSON array), and optionally the options (JSON) of each queue
 -- Returns: a JSON object with the fields of HeartbeatReply in `models`. Or, if the call has done nothing and must be
 --   repeated with the description: 'describe', or 'describe tasks' if that must include the task names.
 -- Errors: LAYOUT if the data layout has an unknown version, or a worker with an older one has a lease
@@ -14,18 +13,15 @@ local workers = require('workers')
 local worker_id = ARGV[2]
 local digest = ARGV[3]
 local renew_locks = ARGV[4] == '1'
-local dormant_interval_ms = tonumber(ARGV[5])
-local encoded_info = ARGV[6]
-local task_names = ARGV[7]
-local FIRST_OPTIONS_ARGUMENT = 8
+local encoded_info = ARGV[5]
+local task_names = ARGV[6]
+local FIRST_OPTIONS_ARGUMENT = 7
 local worker_key = keys.worker(worker_id)
 local now = clock.now_ms
 
 -- For how long a problem is passed to the workers after it last occurred.
 local PROBLEM_WINDOW_MS = 10000
 local MAX_STALE_WORKERS = 100
--- For how much longer the registration of a worker without jobs holds.
-local IDLE_REGISTRATION_MS = 300000
 
 local FIELDS =
   { 'registered', 'registration', 'heartbeat_at', 'interval_ms', 'grace_until', 'lease_id', 'refresh_at', 'joined_at' }
@@ -66,7 +62,7 @@ local missed_heartbeat = not workers.is_recent(stored.heartbeat_at, stored.inter
 local function is_registration_current()
   if not registration or missed_heartbeat or silence_ms < 0 then
     return false
-  elseif now >= (tonumber(registration.expires_at) or 0) + (dormant_interval_ms and IDLE_REGISTRATION_MS or 0) then
+  elseif now >= (tonumber(registration.expires_at) or 0) then
     return false
   end
   for _, other in ipairs(registration.preferred) do
@@ -142,19 +138,6 @@ local function find_stale_workers(interval_ms)
   return stale
 end
 
--- Return the time until the next heartbeat, and whether the worker may be dormant until then.
-local function choose_interval()
-  if #registration.single_active > 0 then
-    -- Locks expire after two seconds, and a standby for one of them must be ready as soon.
-    return constants.MIN_HEARTBEAT_INTERVAL_MS, false
-  end
-  -- Nobody is dormant while a lease is about to end. So a dead worker is recovered as soon as in a busy fleet.
-  if dormant_interval_ms and call('ZCOUNT', keys.workers, '-inf', now + 2 * dormant_interval_ms) == 0 then
-    return dormant_interval_ms, true
-  end
-  return registration.interval_ms, false
-end
-
 if not encoded_info and not is_registration_current() then
   return call('HEXISTS', worker_key, 'tasks') == 1 and 'describe' or 'describe tasks'
 end
@@ -181,14 +164,13 @@ if encoded_info then
     clock_stepped = (silence_ms or 0) < 0,
   })
 end
-local interval_ms, is_dormant = choose_interval()
-local may_recover = renew_lease(interval_ms) and not is_dormant
+local interval_ms = registration.interval_ms
+local may_recover = renew_lease(interval_ms)
 local held, locked_by_others = refresh_locks()
 return cjson.encode({
   lease_id = lease_id,
   epoch = (epoch or call('GET', keys.epoch) or ''):match('^%d+$') or 0,
   interval_ms = interval_ms,
-  is_dormant = is_dormant,
   stale_workers = may_recover and find_stale_workers(interval_ms) or {},
   held = held,
   locked_by_others = locked_by_others,
