@@ -9,6 +9,8 @@ from typing import Any
 from celery import Celery
 from kombu.exceptions import KombuError
 
+from celery_strategies.broker.constants import FALLBACK_FAILED_BYTES
+from celery_strategies.broker.operations import queries
 from celery_strategies.broker.store import Store
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.errors import truncate_line
@@ -59,6 +61,26 @@ def get_memory_share(info: Mapping[str, str]) -> float:
     """Return which share of ``maxmemory`` a server uses, or 0 if it has no limit."""
     used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
     return used / (int(info.get("maxmemory", 0)) or math.inf)
+
+
+@register("server")
+def check_failed_budget(store: Store) -> Iterator[Finding]:
+    """Warn if the budget of failed jobs cannot follow the server's size, until an operator has set it."""
+    info = store.get_server_info("memory")
+    if "used_memory" not in info:  # The server refuses INFO altogether, or keeps its data on disk.
+        return
+    if queries.get_maxmemory_in_scripts(store) is not None:
+        return
+    if queries.get_retention(store).max_bytes is None:
+        reason = "refuses INFO in scripts" if "maxmemory" in info else "hides its maxmemory"
+        message = (
+            f"Redis {reason}, so failed jobs get {FALLBACK_FAILED_BYTES / 10**6:g} MB whatever its size, "
+            "and do not make room when it is nearly full"
+        )
+        hint = (
+            "give them about a tenth of your plan with `celery strategies retention --megabytes N`"
+        )
+        yield Finding.warning("server", message, hint)
 
 
 @register("server")

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from celery_strategies import checks
+from celery_strategies.broker.connection import RedisConnection
 from celery_strategies.cli import COMMANDS
 from tests.admin.test_exporter import scrape
 from tests.support.waiting import wait_until
@@ -41,6 +42,26 @@ def test_doctor_and_the_worker_say_what_they_cannot_check(restricted_worker, com
     assert found["server"].startswith("cannot check the role, eviction policy")
     [finding] = checks.run("server", restricted_worker.context.store)
     assert finding.message == found["server"]
+
+
+def test_a_server_that_refuses_info_only_in_scripts_gets_the_true_budget_and_a_hint(
+    app, start_redis, command, monkeypatch
+):
+    def rename_info(connection, *commands):
+        """Let only clients know the command's new name, as the proxy of a hosted service would."""
+        renamed = [("STATE" if name == "INFO" else name, *rest) for name, *rest in commands]
+        return pipeline(connection, *renamed)
+
+    pipeline = RedisConnection.pipeline
+    monkeypatch.setattr(RedisConnection, "pipeline", rename_info)
+    options = "--maxmemory", "100mb", "--rename-command", "INFO", "STATE"
+    app.conf.broker_url = start_redis(*options, keep=False).url
+    [finding] = json.loads(command("doctor --json"))
+    assert "refuses INFO in scripts, so failed jobs get 2.5 MB" in finding["message"]
+    assert "retention --megabytes" in finding["hint"]
+    assert json.loads(command("retention --json"))["budget"] == 2_500_000
+    command("retention --megabytes 10")
+    assert json.loads(command("doctor --json")) == []
 
 
 def test_every_command_works_without_administrative_commands(restricted_worker, command):

@@ -12,6 +12,8 @@ from functools import cached_property, partial
 
 import kombu
 from celery import Celery
+from kombu.exceptions import KombuError
+from redis import RedisError
 
 from celery_strategies.admin.checks.versions import check_versions
 from celery_strategies.admin.collect import collect_snapshot
@@ -119,6 +121,8 @@ class Checker:
         scopes: list[Scope] = ["server"] if snapshot else ["server", "probe"]
         if store.partition is None:
             yield from (finding for scope in scopes for finding in run(scope, store))
+        if "probe" in scopes:
+            yield from _check_subscription(self.app)
         snapshot = snapshot or collect_snapshot(self.app, store, thorough=True)
         yield from run("jobs", snapshot)
         poll = partial(self._poll, [worker.name for worker in snapshot.workers if worker.is_alive])
@@ -184,6 +188,24 @@ def _check_commands(store: PartitionStore) -> Iterator[Finding]:
     except ResponseError as error:
         hint = "allow HELLO, CLIENT TRACKING and BZPOPMIN if the server has them, or silence this check"
         yield Finding.warning("polling", f"idle workers must poll: {error}", hint)
+
+
+def _check_subscription(app: Celery) -> Iterator[Finding]:
+    """Report a server on which workers cannot listen for remote control. Unlike other probes, this needs the app."""
+    if not app.conf.worker_enable_remote_control:
+        return
+    with app.connection_for_read() as connection:
+        try:
+            diagnostics.probe_subscription(connection, f"{app.conf.control_exchange}.pidbox")
+        except ResponseError as error:
+            message = f"the server refuses PSUBSCRIBE, which Celery's remote control needs: {error}"
+            hint = (
+                "allow it and Celery's channels for the user in broker_url, or else turn off "
+                "worker_enable_remote_control and start workers with --without-gossip"
+            )
+            yield Finding("broker", message, hint)
+        except (KombuError, RedisError, OSError):
+            return  # Other checks report a server that is unreachable.
 
 
 @register("probe")

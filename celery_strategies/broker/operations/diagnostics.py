@@ -5,13 +5,17 @@ from __future__ import annotations
 import json
 import uuid
 from collections.abc import Iterable
+from typing import Any
 
 from celery_strategies.broker.batching import scan_keys
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.store import OperatorStore
+from celery_strategies.broker.publish import get_plain_client
 from celery_strategies.broker.store import Store
 
 PROBE_QUEUE = "strategies-doctor"
+#: Seconds to wait for the confirmation of a subscription.
+REPLY_TIMEOUT = 5
 
 
 def probe_worker_commands(store: OperatorStore) -> None:
@@ -54,6 +58,20 @@ def probe_client_tracking(store: Store) -> None:
     store.connection.execute("CLIENT", "TRACKING", "ON")
     store.connection.execute("CLIENT", "TRACKING", "OFF")
     store.connection.execute("BZPOPMIN", store.keys.nothing, 0.01)
+
+
+def probe_subscription(connection: Any, exchange: str) -> None:
+    """Subscribe to a fanout exchange with the pattern that Kombu uses, since an ACL must name that exactly.
+
+    Raises:
+        ResponseError: The server or a proxy refuses ``PSUBSCRIBE``, or that pattern.
+    """
+    channel = connection.ensure_connection(max_retries=0).default_channel
+    with get_plain_client(channel).pubsub() as subscription:
+        subscription.psubscribe(
+            f"{channel.global_keyprefix or ''}{channel.keyprefix_fanout}{exchange}"
+        )
+        subscription.get_message(timeout=REPLY_TIMEOUT)
 
 
 def describe_foreign_key(store: Store, queues: Iterable[str]) -> str | None:

@@ -203,11 +203,19 @@ def get_retention(store: Store) -> Retention:
     return Retention(*limits)
 
 
+def get_maxmemory_in_scripts(store: Store) -> int | None:
+    """Return what ``Store.get_maxmemory`` does, as the scripts that apply the retention see it."""
+    try:
+        return store.run_script("read_maxmemory")
+    except ResponseError:  # A user who may only read can run no script.
+        return store.get_maxmemory()
+
+
 def get_failed_budget(store: Store, retention: Retention) -> int:
     """Return the bytes that failed jobs may take, as ``get_limits`` in ``_retention.lua`` computes them."""
     if retention.max_bytes is not None:
         return retention.max_bytes
-    maxmemory = store.get_maxmemory()
+    maxmemory = get_maxmemory_in_scripts(store)
     if maxmemory is None:
         return constants.FALLBACK_FAILED_BYTES
     share = int(constants.FAILED_SHARE * maxmemory) if maxmemory else constants.MAX_FAILED_BYTES

@@ -112,6 +112,33 @@ def test_a_server_without_optional_commands_runs_jobs(
     assert "ERROR" not in worker.log()
 
 
+@pytest.mark.parametrize(
+    "options",
+    [deny("-psubscribe"), remove("PSUBSCRIBE"), deny("resetchannels", "&shop:*")],
+    ids=["ACL", "renamed", "another pattern"],
+)
+def test_doctor_says_how_to_do_without_psubscribe(
+    app, start_redis, start_worker, send, log, command, options
+):
+    app.conf.broker_url = start_redis(*options).url
+    app.conf.broker_transport_options = {"global_keyprefix": "shop:"}
+    [finding] = json.loads(command("doctor --json", 1))
+    assert "refuses PSUBSCRIBE" in finding["message"]
+    assert "worker_enable_remote_control" in finding["hint"]
+    app.conf.worker_enable_remote_control = False
+    start_worker()
+    send("a")
+    log.wait(1)
+    assert json.loads(command("doctor --json")) == []
+
+
+def test_doctor_accepts_an_acl_that_names_kombus_pattern(app, start_redis, command):
+    rules = deny("resetchannels", "&shop:*", "&shop:/0.celery.pidbox")
+    app.conf.broker_url = start_redis(*rules).url
+    app.conf.broker_transport_options = {"global_keyprefix": "shop:"}
+    assert json.loads(command("doctor --json")) == []
+
+
 def test_the_error_of_dragonfly_gets_its_flag_as_a_hint():
     error = UnsupportedServer("our Lua scripts", "script tried accessing undeclared key, key: a")
     assert "--default_lua_flags=allow-undeclared-keys" in error.hint
