@@ -102,7 +102,9 @@ def export_package(commit: str, folder: Path) -> Path:
     return folder
 
 
-def compare(scenario: Scenario, sources: Mapping[str, Path]) -> Samples:
+def compare(
+    scenario: Scenario, sources: Mapping[str, Path], idle_seconds: float = IDLE_SECONDS
+) -> Samples:
     """Run each system with the package in its directory."""
     if scenario.is_large and len(sources) > 1:
         # The idle workers of one large fleet would take the cores from another.
@@ -119,8 +121,8 @@ def compare(scenario: Scenario, sources: Mapping[str, Path]) -> Samples:
             # The order alternates, so that a drift of the machine's speed favours no system.
             for name in reversed(fleets) if number % 2 else fleets:
                 samples[name].append(fleets[name].measure(seed=number))
-        if scenario.rate:
-            for name, rates in measure_idle_rates(fleets, IDLE_SECONDS).items():
+        if scenario.rate and idle_seconds:
+            for name, rates in measure_idle_rates(fleets, idle_seconds).items():
                 for row in samples[name]:
                     row["idle_commands"] = rates["commands"] / scenario.workers
         for fleet in fleets.values():

@@ -19,6 +19,7 @@ from typing import Any
 URL, LIBRARY = os.environ["BENCHMARK_REDIS"], os.environ["BENCHMARK_LIBRARY"]
 LOG = os.open(os.environ["BENCHMARK_LOG"], os.O_WRONLY | os.O_APPEND)
 TENANTS = 10
+JOB_SECONDS = float(os.environ["BENCHMARK_JOB_MS"]) / 1000
 
 
 def job(number: int, tenant: str, sent: float) -> None:
@@ -26,6 +27,8 @@ def job(number: int, tenant: str, sent: float) -> None:
     fcntl.flock(LOG, fcntl.LOCK_SH)
     os.write(LOG, f"{number} {threading.get_native_id()} {sent} {time.monotonic()}\n".encode())
     fcntl.flock(LOG, fcntl.LOCK_UN)
+    if JOB_SECONDS:
+        time.sleep(JOB_SECONDS)
 
 
 if LIBRARY == "huey":

@@ -51,6 +51,8 @@ class Scenario(NamedTuple):
     delay_ms: float = 0
     pool: str = "prefork"
     queues: int = 1
+    #: For how long each job sleeps.
+    job_ms: float = 0
 
     @property
     def is_large(self) -> bool:
@@ -127,6 +129,7 @@ class Fleet:
         env = {
             **os.environ,
             "PYTHONPATH": str(source),
+            "BENCHMARK_JOB_MS": str(scenario.job_ms),
             "BENCHMARK_LIBRARY": system,
             "BENCHMARK_LOG": self._log.name,
             "BENCHMARK_REDIS": url,
@@ -188,6 +191,13 @@ class Fleet:
         with self._hold_slots():
             self._publish([0] * self.scenario.workers * self.scenario.slots)
             yield
+
+    def run_steady_jobs(self, seconds: float) -> None:
+        """Publish jobs at the scenario's rate for some time, and check that each has run."""
+        rate = self.scenario.rate
+        self._publish([number / rate for number in range(round(seconds * rate) + 1)])
+        self._wait_for_jobs()
+        self.read_starts()
 
     def read_starts(self) -> list[Start]:
         """Return the starts of all jobs so far in their order, after checking that each job has run exactly once."""
@@ -293,7 +303,7 @@ class Fleet:
 
 
 def measure_idle_rates(fleets: Mapping[str, Fleet], duration: float) -> dict[str, Figures]:
-    """Return by how much the counters of each fleet grow in a second without jobs."""
+    """Return by how much the counters of each fleet grow in a second, once its warm-up has died down."""
     time.sleep(AFTERMATH_SECONDS)
     before = {name: fleet.read_counters() for name, fleet in fleets.items()}
     time.sleep(duration)

@@ -1,8 +1,9 @@
-"""Count what a worker costs while no job starts or ends, beside a stock worker.
+"""Count what workers cost while few jobs or none start, beside stock workers.
 
 one-queue      a worker of 4 slots
 five-queues    a worker of 16 slots, with five queues
 long-jobs      the same, while each slot runs a job that does not end
+quiet-fleet    three workers of 4 slots, with five queues, get one job a second
 
 Every slot has run a job. Commands include those inside scripts. Wakeups are the voluntary context switches of all
 threads of the worker's processes. These are counts, so the machine need not be quiet.
@@ -12,10 +13,11 @@ The default of five minutes includes a worker's rarest maintenance.
 from __future__ import annotations
 
 import argparse
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 from benchmarks.cost import SYSTEMS
-from benchmarks.fleet import Fleet, Scenario, measure_idle_rates
+from benchmarks.fleet import AFTERMATH_SECONDS, Fleet, Scenario, measure_idle_rates
 from benchmarks.tables import format_table, write_sections
 from benchmarks.workers import ROOT
 
@@ -24,6 +26,7 @@ SCENARIOS = {
     "one-queue": Scenario(1, 4, COMPARED, jobs=0),
     "five-queues": Scenario(1, 16, COMPARED, jobs=0, queues=5),
     "long-jobs": Scenario(1, 16, COMPARED, jobs=0, queues=5),
+    "quiet-fleet": Scenario(3, 4, COMPARED, jobs=0, rate=1, queues=5),
 }
 NAMES = tuple(SCENARIOS)
 
@@ -48,8 +51,18 @@ def run(args: argparse.Namespace) -> None:
                 if name == "long-jobs":
                     label += ", long jobs"
                     stack.enter_context(fleet.run_long_jobs())
+                elif name == "quiet-fleet":
+                    label = f"{SYSTEMS[system]}, three workers, {queues}, one job a second"
                 fleets[label] = fleet
+        executor = stack.enter_context(ThreadPoolExecutor())
+        producers = [
+            executor.submit(fleet.run_steady_jobs, AFTERMATH_SECONDS + args.seconds)
+            for fleet in fleets.values()
+            if fleet.scenario.rate
+        ]
         rates = measure_idle_rates(fleets, args.seconds)
+        for producer in producers:
+            producer.result()
     rows = [
         (
             label,

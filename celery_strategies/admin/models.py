@@ -85,7 +85,8 @@ class Job:
         priority: The priority level at which the job was queued. 0 is the highest.
         arguments: As Celery logs them. A producer can redact them with `argsrepr` and `kwargsrepr`.
         attempts: How often the job has started, also after retries and crashes. Resuming after a yield does not count.
-        runs: Its latest ten runs, oldest first. A retry by a stock worker loses them.
+        runs: Oldest first: up to three earlier runs, of which only one keeps its error, and the run in which the job
+            is running, has failed or has succeeded. A retry by a stock worker loses the earlier ones.
         first_sent_at: When the job was first published.
         sent_at: When the job, or its latest retry, was published. Only producers that load this package record that.
         eta: Before this time, the job does not start.

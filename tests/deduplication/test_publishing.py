@@ -11,7 +11,7 @@ from datetime import timedelta
 import pytest
 from celery import Celery, chain, chord, group
 from celery.backends.rpc import RPCBackend
-from kombu import Exchange, Queue
+from kombu import Exchange, Producer, Queue
 
 from celery_strategies import ImproperlyConfigured, UniqueKeyError, debounce, publish, unique
 from celery_strategies.admin import Client, JobSelector
@@ -483,3 +483,18 @@ def test_a_debounced_step_that_a_stock_worker_takes_leaves_no_key(app, declare, 
     with app.connection_for_write() as connection:
         release_unique(connection.default_channel, claim)
     assert not redis.client.keys("*generations*")
+
+
+@pytest.mark.skipif(not hasattr(Producer, "batch"), reason="needs Kombu 5.7")
+@pytest.mark.parametrize("decorator", [unique(), debounce(60)], ids=["unique", "debounce"])
+def test_a_call_bypasses_kombus_batch(app, declare, redis, decorator):
+    def count_jobs():
+        return redis.client.llen("jobs") + redis.client.hlen("strategies:records")
+
+    task = declare(decorator)
+    with app.producer_or_acquire() as producer, producer.batch():
+        app.send_task("work", ["a"], producer=producer)
+        assert count_jobs() == 0
+        first, second = (task.apply_async([1], producer=producer) for _ in range(2))
+        assert (count_jobs(), first.id) == (1, second.id)
+    assert count_jobs() == 2

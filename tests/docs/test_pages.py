@@ -110,7 +110,7 @@ def test_the_page_has_a_place_for_each_table_of_the_cost_benchmark():
         [sys.executable, "-c", program], cwd=ROOT, text=True, env=BENCHMARK_ENV
     )
     places = re.findall(r"<!-- ([\w-]+) -->", (ROOT / "docs/performance.md").read_text())
-    assert {*scenarios.split(), "machine", "deployment", "scale"} <= set(places)
+    assert {*scenarios.split(), "machine", "deployment", "distance", "idle", "scale"} <= set(places)
 
 
 @pytest.mark.slow

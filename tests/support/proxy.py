@@ -71,9 +71,18 @@ class Proxy:
             for end in list(self._peers if mode == "cut" else self._damaged):
                 self._close(end)
 
+    def _select(self) -> list[tuple[selectors.SelectorKey, int]]:
+        """Wait for traffic, but not far beyond the time at which delayed data is due."""
+        if not self._in_transit:
+            return self._selector.select(0.2)
+        if self.latency >= 0.005:
+            return self._selector.select(self.latency / 5)
+        time.sleep(0.00005)  # The selector rounds its timeout up to a whole millisecond.
+        return self._selector.select(0)
+
     def _run(self) -> None:
         while self._is_open:
-            ready = self._selector.select(self.latency / 5 if self._in_transit else 0.2)
+            ready = self._select()
             with self._lock:
                 for key, _ in ready:
                     if key.fileobj in self._targets:
