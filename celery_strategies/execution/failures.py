@@ -233,7 +233,7 @@ def report_failure(
             raise
         logger.error("Cannot call the errbacks of %s[%s]: %s", request.task, request.id, too_large)
     # For an unknown or invalid message, Celery has already sent task_unknown or task_rejected instead.
-    if task and report.cause in (FailureCause.WORKER_LOST, FailureCause.ERROR):
+    if task and report.cause not in (FailureCause.NOT_REGISTERED, FailureCause.INVALID):
         info = capture_exception(error)
         signals.task_failure.send(
             sender=task,

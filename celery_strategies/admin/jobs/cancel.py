@@ -73,7 +73,11 @@ class Cancellation(Operation):
         result = self.run(lambda job: Edit(job.stored), dry_run, on_progress)
         running = list(self._running.values())
         if not dry_run:
-            running = self._find_running(running)
+            # The revoke has already told stock workers to terminate their jobs, so those count even if they have ended.
+            signalled = [job for job in running if self._terminate and _is_on_stock_worker(job)]
+            running = signalled + self._find_running(
+                [job for job in running if job not in signalled]
+            )
         obstacles = self._terminate_jobs(running, dry_run) if self._terminate else []
         terminated = len(running) - len(obstacles) if self._terminate else 0
         return CancelResult(

@@ -18,6 +18,8 @@ class FailureCause(Enum):
     INVALID = "invalid"
     #: An exception outside the task, for example in the result backend or in the key function of a limit.
     ERROR = "error"
+    #: ``revoke(terminate=True)`` has ended the job, but the result backend has not stored that.
+    TERMINATED = "terminated"
     #: Celery has already taken its failure path.
     REPORTED = "reported"
 

@@ -72,7 +72,7 @@ class CancellableDelivery(TaskDelivery):
             deadline = time.monotonic() + TERMINATION_TIMEOUT
             while not (self.outcome or upstream.is_termination_recorded(self.request)):
                 if time.monotonic() > deadline:
-                    return Aborted("cannot record the outcome: terminated", FailureCause.ERROR)
+                    return Aborted("cannot record the outcome: terminated", FailureCause.TERMINATED)
                 self.slot.sleep(0.01)
             self.request.acknowledge()
         return super().get_default_outcome()

@@ -84,11 +84,19 @@ function failed_jobs.abandon_reports(queue, batch_size)
   return #refs > 0
 end
 
+-- Return whether a job ends as cancelled in place of a failure. A revoke leaves a job alone that runs to its own end.
+local function ends_as_cancelled(job, failure)
+  if job.cancelled == models.CancelReason.REVOKED then
+    return not failure.started or failure.cause == models.FailureCause.TERMINATED
+  end
+  return job.cancelled ~= nil
+end
+
 -- Keep a reserved job as failed, and count the failure, by default without a run time. Unless the
 -- cause is 'reported', the job waits for a slot to take Celery's failure path: see claim_report.lua. The caller must
--- still release the reservation. A job that was cancelled, or revoked before its start, ends as cancelled instead.
+-- still release the reservation.
 function failed_jobs.add(reservation, job, failure, stats_entry)
-  if job.cancelled == models.CancelReason.CANCELLED or (job.cancelled and not failure.started) then
+  if ends_as_cancelled(job, failure) then
     if failure.started then
       runs.add(job, models.RunOutcome.CANCELLED)
       job.was_running = true
