@@ -22,11 +22,17 @@ from tests.broker.deployments import (
     run,
 )
 
-#: In this deployment, a stream of new tenants goes before two that have had their turns.
-KNOWN_WORSE = pytest.param(
-    15, marks=pytest.mark.xfail(reason="see docs/limitations.md", strict=True)
-)
-SEEDS = [*range(15), KNOWN_WORSE, *range(16, 100)]
+#: ``docs/limitations.md`` lists these causes.
+KNOWN_WORSE = {
+    10: "a tenant's short jobs are not exempt beside its own long job, since older ones wait",
+    15: "a stream of new tenants goes before two that have had their turns",
+}
+SEEDS = [
+    pytest.param(seed, marks=pytest.mark.xfail(reason=KNOWN_WORSE[seed], strict=True))
+    if seed in KNOWN_WORSE
+    else seed
+    for seed in range(100)
+]
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ def test_a_lifted_tenant_limit_unblocks_although_the_heartbeat_reply_is_lost(fle
     assert fleet.drain() == "a1"
     info = WorkerInfo("worker", queues=("jobs",))
     description = info.encode(), None, FAIR.encode()
-    fleet.store.run_script("heartbeat", "worker", "digest", 0, None, *description)
+    fleet.store.run_script("heartbeat", "worker", "digest", 0, *description)
     fleet.declare(info, FAIR)
     assert fleet.drain() == "a2"
 

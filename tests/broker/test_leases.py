@@ -8,17 +8,17 @@ SINGLE_ACTIVE = {"strategies_single_active_consumer": ["jobs"]}
 
 
 @pytest.mark.parametrize(
-    ("settings", "other_priority", "lease"),
+    ("settings", "other_priority", "lease", "delay"),
     [
-        ({}, 0, 30),
-        ({"strategies_single_active_consumer": ["other"]}, 0, 30),
-        (SINGLE_ACTIVE, 0, 10),
-        ({}, -1, 10),
-        ({**SINGLE_ACTIVE, "strategies_lease": 30}, -1, 30),
+        ({}, 0, 30, 3),
+        ({"strategies_single_active_consumer": ["other"]}, 0, 30, 3),
+        (SINGLE_ACTIVE, 0, 10, 1),
+        ({}, -1, 10, 1),
+        ({**SINGLE_ACTIVE, "strategies_lease": 30}, -1, 30, 1),
     ],
 )
 def test_the_job_of_a_silent_worker_runs_again_after_its_lease(
-    clock, make_worker, send, settings, other_priority, lease
+    clock, make_worker, send, settings, other_priority, lease, delay
 ):
     silent = make_worker(**{"strategies_lease": None, **settings})
     send("a", "jobs", "late", 600)
@@ -29,5 +29,5 @@ def test_the_job_of_a_silent_worker_runs_again_after_its_lease(
     silent.die()
     other.run_for(clock, lease - 1, 0.5)
     assert not other.busy_slots
-    other.run_for(clock, 2, 0.5)
+    other.run_for(clock, 1 + delay, 0.5)
     assert other.busy_slots

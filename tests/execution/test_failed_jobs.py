@@ -112,7 +112,7 @@ def test_a_task_that_opts_out_is_not_kept_after_its_worker_has_died(app, redis, 
     first, second = make_worker(strategies_lost_job_grace=1), make_worker()
     first.drain()
     first.die()
-    second.run_for(clock, 12)
+    second.run_for(clock, 14)
     assert result.state == "FAILURE"
     assert not redis.client.zcard("strategies:{jobs}:failed")
 

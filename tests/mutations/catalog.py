@@ -96,7 +96,7 @@ MUTATIONS = {
     ),
     "fetch-overlooks-other-tenants": Mutation(
         "broker/lua/delivery/_selection.lua",
-        "has_subqueues and require('fair_share').has_eligible(queue, digits)",
+        "require('fair_share').has_eligible(queue, fetch.priorities[position])",
         "false",
     ),
     "fetch-keeps-its-timer-secret": Mutation(

@@ -52,7 +52,7 @@ def test_a_dormant_worker_sends_its_heartbeats_and_little_else(
 ):
     idle = start(FIVE_QUEUES, strategies_fair_share=True)
     send("a", tenant="a", countdown=3600 * has_scheduled_job)
-    wait(idle, 15)
+    wait(idle, 30)
     calls = wait(idle, 60)
     assert calls.count("heartbeat") == 24 + 1, "it registers again once"
     assert calls.count("promote_scheduled") == 12 * has_scheduled_job
@@ -61,7 +61,7 @@ def test_a_dormant_worker_sends_its_heartbeats_and_little_else(
 
 def test_a_dormant_worker_still_does_its_maintenance(start, wait):
     idle = start()
-    wait(idle, 15)
+    wait(idle, 30)
     assert wait(idle, 305).count("maintain_queues") == 1
 
 

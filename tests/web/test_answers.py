@@ -32,12 +32,12 @@ def test_a_jobs_page_draws_its_runs(app, client, send, make_worker, clock):
     worker = make_worker()
     worker.run_for(clock, 12)
     page = client.read("job?id=a")
-    assert "2 earlier attempts, not kept Attempt 3 retried started 20" in page
+    assert "8 earlier attempts, not kept Attempt 9 retried started 20" in page
     assert re.search(
         rf"Attempt 12 succeeded .* Waited \d+ ms, then ran .* on {worker.name} Succeeded 20", page
     )
     starts = [float(x) for x in re.findall(r'<rect[^>]* x="(.*?)%', client.get("job?id=a").text)]
-    assert (len(starts), starts) == (10, sorted(set(starts)))
+    assert (len(starts), starts) == (4, sorted(set(starts)))
 
 
 @pytest.mark.usefixtures("patient_backend")

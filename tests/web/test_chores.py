@@ -72,7 +72,7 @@ def test_cancel_a_running_job_and_then_terminate_it(page, app, redis, send, star
     page.wait_for_text("1 job cancelled.* never calls checkpoint")
     assert page.clicks == 3
     page.click("", "long", "a.job-id")
-    page.wait_for_text("It is revoked")
+    page.wait_for_text("It is cancelled")
     page.click("Cancel")
     page.click("", "", "input[name=terminate]")
     page.click("Cancel 1 job")

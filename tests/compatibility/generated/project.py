@@ -47,6 +47,8 @@ class BaseTask(Task):
     def apply_async(self, *args: Any, **options: Any) -> Any:
         if self.name == CHORD_POLLER:
             options.update(queue=SERVICE_QUEUE, routing_key=SERVICE_QUEUE, countdown=SHORT_DELAY)
+            # On a stock gevent worker, two pollers could otherwise starve a job of a lower priority.
+            options["priority"] = 9
         return super().apply_async(*args, **options)
 
     def before_start(self, task_id: str, *_: object) -> None:
