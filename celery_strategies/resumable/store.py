@@ -41,7 +41,7 @@ def save_checkpoint(
     if competition:
         time_slice, queues, strategy, across_queues = competition
         arguments += (time_slice * 1000, get_deciding_fact(strategy), int(across_queues))
-        arguments += encode_queues(store.keys.names, tuple(queues))[1]
+        arguments += encode_queues(tuple(queues))
     verdict, *queue = store.run_script("checkpoint", *arguments)
     return Verdict(verdict.decode()), queue[0].decode() if queue else None
 

@@ -132,9 +132,9 @@ class BaseStore:
 
 
 @lru_cache(maxsize=256)
-def encode_queues(names: KombuNames, queues: tuple[QueueSpec, ...]) -> tuple[list[str], list[str]]:
-    """Return the KEYS and the trailing ARGV that describe *queues* to ``fetch.lua``."""
+def encode_queues(queues: tuple[QueueSpec, ...]) -> list[str]:
+    """Return the trailing ARGV that describe *queues* to ``fetch.lua``."""
     arguments: list[str] = []
     for queue in queues:
         arguments += (queue.name, "".join(map(str, queue.priorities)))
-    return Keys(names).kombu_lists(queues), arguments
+    return arguments

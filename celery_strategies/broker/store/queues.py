@@ -189,8 +189,7 @@ class QueueOperations(BaseStore):
         Returns:
             For the first queues, as far as the call got: the seconds for which the next job has been the same.
         """
-        _, arguments = encode_queues(self.keys.names, tuple(queues))
-        stalled_ms = self.run_script("maintain_queues", *arguments)
+        stalled_ms = self.run_script("maintain_queues", *encode_queues(tuple(queues)))
         return {queue.name: ms / 1000 for queue, ms in zip(queues, stalled_ms, strict=False)}
 
     def classify(

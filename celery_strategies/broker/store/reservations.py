@@ -80,7 +80,6 @@ class ReservationOperations(BaseStore):
         Returns:
             The slot's reservation, or None if no job may run.
         """
-        lists, queue_arguments = encode_queues(self.keys.names, tuple(queues))
         job, timer_ms = self.run_script(
             "fetch",
             worker_id,
@@ -92,8 +91,7 @@ class ReservationOperations(BaseStore):
             "1" if priority_across_queues else "0",
             woken_for,
             preferred_queue or "",
-            *queue_arguments,
-            keys=lists,
+            *encode_queues(tuple(queues)),
         )
         if timer_ms is not None and on_timer:
             on_timer(timer_ms / 1000)

@@ -7,7 +7,8 @@
 --   last_position, stored_turns  the fields `round_robin` and `turns` of the worker's hash; see _strategies.lua
 --   names, priorities, options   by position. The options are JSON, or false for a plain queue.
 --   met_empty                    true once a queue has turned out to have no job for this call
---   first_key                    the lists of position i are KEYS[first_key[i]] to KEYS[first_key[i + 1] - 1]
+--   lists                        Kombu's lists, queue by queue, highest priority first
+--   first_list                   by position: the index of the queue's first list
 --   places                       two keys for each of those lists: the list itself, and the index of its subqueues
 local reservations = require('reservations')
 
@@ -23,7 +24,7 @@ local descriptions = setmetatable({}, { __mode = 'v' })
 -- Return the fields of `fetch` that follow from the queues alone, and their `positions` by name. Their names and
 -- priorities alternate in ARGV, from the index `first`.
 local function describe_queues(first)
-  local queues = { names = {}, priorities = {}, positions = {}, first_key = { 1 }, places = {} }
+  local queues = { names = {}, priorities = {}, positions = {}, lists = {}, first_list = { 1 }, places = {} }
   for i = first, #ARGV, 2 do
     local name = ARGV[i]
     local priorities = ARGV[i + 1]
@@ -31,19 +32,20 @@ local function describe_queues(first)
     queues.names[position] = name
     queues.priorities[position] = priorities
     queues.positions[name] = position
-    queues.first_key[position + 1] = queues.first_key[position] + #priorities
-    for index = 1, #priorities do
-      local list = queues.first_key[position] + index - 1
-      queues.places[2 * list - 1] = KEYS[list]
-      queues.places[2 * list] = keys.subqueues(name, priorities:sub(index, index))
+    for priority in priorities:gmatch('%d') do
+      local list = keys.kombu_list(name, priority)
+      table.insert(queues.lists, list)
+      table.insert(queues.places, list)
+      table.insert(queues.places, keys.subqueues(name, priority))
     end
+    queues.first_list[position + 1] = #queues.lists + 1
   end
   return queues
 end
 
 -- Return how many places exist in the queues between two positions.
 local function count_places(fetch, first, last)
-  return redis.call('EXISTS', unpack(fetch.places, 2 * fetch.first_key[first] - 1, 2 * fetch.first_key[last + 1] - 2))
+  return redis.call('EXISTS', unpack(fetch.places, 2 * fetch.first_list[first] - 1, 2 * fetch.first_list[last + 1] - 2))
 end
 
 -- Return count_places() for one queue, as it was when the call first asked. One command counts its whole group.
@@ -83,7 +85,8 @@ function selection.read_queues(fetch, first)
   descriptions[input] = queues
   fetch.names = queues.names
   fetch.priorities = queues.priorities
-  fetch.first_key = queues.first_key
+  fetch.lists = queues.lists
+  fetch.first_list = queues.first_list
   fetch.places = queues.places
   fetch.place_counts = {}
   fetch.left_in_group = {}
@@ -129,9 +132,9 @@ local function pop_queue(fetch, position, first, last)
     return nil
   end
   local digits = fetch.priorities[position]
-  local offset = fetch.first_key[position] - 1
+  local offset = fetch.first_list[position] - 1
   if fetch.options[position] then
-    local lists = { unpack(KEYS, offset + first, offset + last) }
+    local lists = { unpack(fetch.lists, offset + first, offset + last) }
     local options = commands.decode(fetch.options[position], keys.queues) -- A heartbeat rewrites invalid options.
     if not options then
       return nil
@@ -140,7 +143,7 @@ local function pop_queue(fetch, position, first, last)
     return require('dequeue').pop(fetch.worker_id, tag, queue, digits:sub(first, last), lists, options)
   end
   for i = first, last do
-    local message = commands.call_list('RPOP', KEYS[offset + i])
+    local message = commands.call_list('RPOP', fetch.lists[offset + i])
     if message then
       return { priority = digits:sub(i, i) }, nil, message
     end
@@ -157,7 +160,7 @@ local function pop_by_priority(fetch, order)
     for _, position in ipairs(candidates) do
       local index = fetch.priorities[position]:find(priority, 1, true)
       local subqueues = index and keys.subqueues(fetch.names[position], priority)
-      if index and redis.call('EXISTS', KEYS[fetch.first_key[position] + index - 1], subqueues) > 0 then
+      if index and redis.call('EXISTS', fetch.lists[fetch.first_list[position] + index - 1], subqueues) > 0 then
         local reservation, job, message = pop_queue(fetch, position, index, index)
         if reservation then
           return position, reservation, job, message
@@ -193,7 +196,8 @@ end
 local function has_jobs(fetch, position)
   if count_places(fetch, position, position) == 0 then
     return false
-  elseif redis.call('EXISTS', unpack(KEYS, fetch.first_key[position], fetch.first_key[position + 1] - 1)) > 0 then
+  end
+  if redis.call('EXISTS', unpack(fetch.lists, fetch.first_list[position], fetch.first_list[position + 1] - 1)) > 0 then
     return true
   end
   local queue = fetch.names[position]

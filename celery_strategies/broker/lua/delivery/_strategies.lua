@@ -84,8 +84,8 @@ function compute.length(fetch)
     if not selection.is_known_empty(fetch, position) then
       local has_options = fetch.options[position]
       local length = math.max(0, tonumber(has_options and call('HGET', keys.state(queue), 'size')) or 0)
-      for i = fetch.first_key[position], fetch.first_key[position + 1] - 1 do
-        length = length + (commands.call_list('LLEN', KEYS[i]) or 0)
+      for i = fetch.first_list[position], fetch.first_list[position + 1] - 1 do
+        length = length + (commands.call_list('LLEN', fetch.lists[i]) or 0)
       end
       if length > 0 or has_options then -- A damaged counter must not hide a queue's jobs.
         lengths[position] = length

@@ -1,5 +1,4 @@
 -- Ack a slot's previous job and reserve its next one.
--- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key `nothing`
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the stats entry of the acked
 --   job (optional; see _stats.lua), 1 if priorities count across queues, the queue for whose marker the slot was woken
 --   (optional), a queue to try first (optional), then for each queue in rank order:
