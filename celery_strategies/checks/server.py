@@ -36,7 +36,10 @@ def check_server(store: Store) -> Iterator[Finding]:
     """Check the server's role, eviction policy, disk and memory."""
     if not (info := store.get_server_info()):
         message = "cannot check the role, eviction policy, disk and connections, because Redis refuses INFO"
-        hint = "allow INFO, or make sure that maxmemory-policy is noeviction"
+        hint = (
+            "allow INFO, or make sure that maxmemory-policy is noeviction, and set the memory for failed jobs "
+            "with `celery strategies retention --megabytes N`"
+        )
         yield Finding.warning("server", message, hint)
         return
     if info.get("role") == "slave":
