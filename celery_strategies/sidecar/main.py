@@ -153,7 +153,10 @@ class Sidecar:
     def _start_periodic_work(self, now: float, reply: HeartbeatReply) -> None:
         """Start the work whose interval has passed."""
         self._evictions.check(now)
-        if reply.needs_refresh or now >= self.recoverer.next_refresh:
+        if reply.needs_refresh:  # Redis asks only once, so a pass that fails must stay due.
+            self.recoverer.next_refresh = 0.0
+            self._operations.pop("refresh", None)
+        if now >= self.recoverer.next_refresh:
             self._operations.setdefault("refresh", self.recoverer.refresh_reservations(now))
         if self._has_jobs and now >= self.recoverer.next_prune:
             self._operations.setdefault("prune", self.recoverer.prune_running(now))
@@ -238,8 +241,7 @@ class Sidecar:
         queues = context.control_log.queues
         # With a promotion planned, timers are no news. Whoever schedules an earlier job promotes it or sets a marker.
         has_plan = self._worker.promote_at < math.inf and self._worker.waits_for_marker
-        if not context.store.has_work(queues, with_timers=not has_plan):
-            self._has_jobs = False
+        if not self._has_jobs and not context.store.has_work(queues, with_timers=not has_plan):
             return
         work = context.store.find_pending_work(queues, context.tenant_queues)
         self._has_jobs = work.has_jobs

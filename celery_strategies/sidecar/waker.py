@@ -67,6 +67,7 @@ class Waker:
             self.disconnect()
             self._connect_at = now + RECONNECT_DELAY
             self._worker.has_failed_call = True  # Redis may have restarted, or failed over.
+            self._context.dormancy.note_activity()
         self._poll(now)
 
     def disconnect(self) -> None:

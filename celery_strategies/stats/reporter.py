@@ -37,7 +37,7 @@ class UsageReporter:
         self._interval: float = REPORT_INTERVAL
         self._next_idle_report = time.monotonic() + IDLE_REPORT_INTERVAL
         self._next_backlog_report = time.monotonic() + BACKLOG_INTERVAL
-        #: The queues whose last report may have had a backlog. They get one more, which shows that it is gone.
+        #: The queues that have lately reported a backlog. They get one more, which shows that it is gone.
         self._had_backlog = set[str]()
         #: The reports that Redis has not confirmed, each after its number and its queue.
         self._unconfirmed = deque[tuple[int, str, UsageByTenant]]()
@@ -71,8 +71,10 @@ class UsageReporter:
         """Send the unconfirmed reports in order."""
         while self._unconfirmed:
             number, queue, report = self._unconfirmed[0]
-            is_log_due = send_report(store, self._worker.worker_id, number, queue, report)
+            is_log_due, backlog = send_report(store, self._worker.worker_id, number, queue, report)
             self._unconfirmed.popleft()
+            if backlog:
+                self._had_backlog.add(queue)
             yield
             if is_log_due:
                 yield from compact_log(store, queue)
@@ -89,9 +91,8 @@ class UsageReporter:
             found.update(find_unsettled_queues(store, names))
         if now >= self._next_backlog_report:
             self._next_backlog_report = now + BACKLOG_INTERVAL * max(1, len(names) / MAX_REPORTS)
-            found |= self._had_backlog
-            self._had_backlog = find_backlogs(store, names)
-            found |= self._had_backlog
+            found |= self._had_backlog | find_backlogs(store, names)
+            self._had_backlog = set()
         return [name for name in names if name in found]
 
     def _collect(self, store: Store) -> dict[str, UsageByTenant]:
@@ -108,5 +109,4 @@ class UsageReporter:
                 ages[queue] = age
         for queue, usages in tenants.items():
             reports[queue] = UsageByTenant(0, ages[queue], usages).keep_heaviest(MAX_USAGE_NAMES)
-        self._had_backlog.update(tenants)
         return reports

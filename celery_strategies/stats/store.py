@@ -107,13 +107,13 @@ def find_backlogs(store: Store, queues: Sequence[str]) -> set[str]:
 
 def send_report(
     store: Store, worker_id: str, number: int, queue: str, report: UsageByTenant
-) -> bool:
+) -> tuple[bool, int]:
     """Add a worker's report, which ends now, and the scripts' counts to a queue's log.
 
     Redis ignores a report unless its *number* is higher than the worker's last.
 
     Returns:
-        Whether it is time for :func:`compact_log`.
+        Whether it is time for :func:`compact_log`, and the number of jobs in the queue's backlog.
     """
     fields = {
         "seconds": report.seconds,
@@ -123,7 +123,8 @@ def send_report(
     }
     fields = {name: value for name, value in fields.items() if value not in ({}, Usage())}
     encoded = json.dumps(fields, separators=(",", ":"), default=lambda figures: figures.dump())
-    return bool(store.run_script("add_report", queue, worker_id, number, encoded))
+    is_log_due, backlog = store.run_script("add_report", queue, worker_id, number, encoded)
+    return bool(is_log_due), backlog
 
 
 def compact_log(store: Store, queue: str) -> Iterator[None]:

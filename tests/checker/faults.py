@@ -24,7 +24,7 @@ REDIS_FREEZE = 6.5
 BALLAST_JOBS, BALLAST_SIZE = 30, 50_000
 #: Seconds for which a full Redis may keep a worker from starting, or from finishing any job.
 FULL_PATIENCE = 10
-#: With so few bytes left, a queue may give records to about a third of such a flood.
+#: The bytes that a nearly full Redis has left, and the jobs that are published then.
 FREE_BYTES, FLOOD_JOBS = 400_000, 120
 DAY = 24 * 3600
 

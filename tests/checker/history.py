@@ -219,6 +219,10 @@ class History:
             return (job.queue,)
         return (job.queue, job.tenant) if self.config.sharing == "groups" and job.tenant else None
 
+    def has_outlived_its_end(self, job: Job) -> bool:
+        """Return whether a revoked job has run on after its worker's lease. Recovering it has ended it as revoked."""
+        return job.is_revoked_late and any(run.lost_lease for run in self.runs_by_job[job.id])
+
     def find_lease_logs(self, worker: str) -> list[Event]:
         """Return the log lines, of any worker, that report the end of a worker's lease."""
         return [

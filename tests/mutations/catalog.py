@@ -297,7 +297,7 @@ LIFECYCLE_MUTATIONS = {
         "execution/delivery.py", "self.check_cancelled() is CancelReason.CANCELLED", "False"
     ),
     "cancelled-job-fails-with-its-worker": Mutation(
-        "broker/lua/finished/_failed_jobs.lua", "job.cancelled == models.CancelReason.CANCELLED or "
+        "broker/lua/finished/_failed_jobs.lua", "job.cancelled ~= nil", "false"
     ),
     "cancelled-job-retries": Mutation(
         "execution/delivery.py", "match self.check_cancelled(will_publish=True):", "match None:"

@@ -77,6 +77,23 @@ def test_a_rate_is_reached_if_a_failed_job_frees_the_concurrency(app, start, sen
     assert log.read() == ["a", "b"]
 
 
+def test_a_rate_is_reached_if_a_worker_of_another_queue_frees_the_concurrency(
+    start, send, log, clock
+):
+    limits = {"tenants": {"a": {"rate": "5/s", "to": 1}}}
+    first = start("jobs", strategies_fair_share=True, strategies_limits=limits)
+    start("mail")
+    send("long", "jobs", "work", 60, tenant="a")
+    first.run()
+    send("next", "mail", tenant="a")
+    first.run()
+    first.worker.finish(*first.worker.busy_slots)
+    for _ in range(10):  # Less than the time until the sidecar polls for timers.
+        first.run()
+        clock.advance(0.03)
+    assert log.read() == ["long", "next"]
+
+
 def test_jobs_start_while_redis_refuses_a_call_of_the_sidecar(start, send, log, clock, monkeypatch):
     idle = start()
     sidecar, waits = idle.sidecar, []

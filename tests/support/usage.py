@@ -11,5 +11,6 @@ def report_usage(
     store: Store, worker_id: str, number: int, queue: str, report: UsageByTenant
 ) -> None:
     """Send a report, and compact the log if that is due."""
-    if send_report(store, worker_id, number, queue, report):
+    is_log_due, _ = send_report(store, worker_id, number, queue, report)
+    if is_log_due:
         list(compact_log(store, queue))

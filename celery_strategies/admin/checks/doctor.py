@@ -267,7 +267,7 @@ def _stores_results_on_broker(app: Celery) -> bool:
 
 
 @register("workers")
-def _check_room(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
+def _check_full_server(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
     """Name the largest backlog of a full server."""
     largest = max(snapshot.queues.values(), key=_count_waiting, default=None)
     is_full = get_memory_share(store.get_server_info()) >= FULL_SHARE

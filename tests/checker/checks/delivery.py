@@ -217,6 +217,7 @@ def check_failed_jobs(history: History) -> Iterator[Violation]:
             error in KEPT_ERRORS
             and _is_result_justified(history, job)
             and not (kept or history.select("aborted", job.id))
+            and not history.has_outlived_its_end(job)
         ):
             yield Violation("G1 not kept", f"{job.id} failed with {error}, but is gone", (job.id,))
         expected = {"fail": "PlannedError", "overrun": "TimeLimitExceeded"}.get(job.behavior)

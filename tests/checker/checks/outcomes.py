@@ -97,7 +97,9 @@ def check_succeeded_jobs(history: History) -> Iterator[Violation]:
         if not history.select("success", event.job):
             yield Violation("kept success", f"{event.job} has not succeeded", (event.job,))
     for event in history.select("discarded"):
-        if event.job and not history.results[event.job].startswith("REVOKED"):
+        if not event.job or history.has_outlived_its_end(history.jobs[event.job]):
+            continue
+        if not history.results[event.job].startswith("REVOKED"):
             yield Violation(
                 "kept cancellation", f"{event.job} was neither revoked nor expired", (event.job,)
             )

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from celery_strategies.stats.reporter import REPORT_INTERVAL
 from tests.checker.history import HANDOVER, History, Run, Violation, get_span
 from tests.checker.spans import Span, advance
 
-#: Seconds within which a worker that can reach Redis reports a run, or notices that its child has died.
-REPORT_DELAY = 2.5
+#: Seconds within which a worker that can reach Redis reports a run, and notices that its child has died.
+REPORT_DELAY = REPORT_INTERVAL + 1.5
+REAP_DELAY = 2.5
 #: The faults that stop a sidecar's reports for some time, or make Redis forget those that it has received.
 DELAYING_FAULTS = ("freeze_sidecar", "kill_sidecar")
 FORGETTING_FAULTS = ("kill_sidecar", "redis_restart", "redis_failover", "redis_flush")
@@ -36,7 +38,7 @@ def check_usage(history: History) -> Iterator[Violation]:
             message = f"{tenant} has {starts} starts for {len(safe)} to {len(runs)} runs"
             yield Violation("usage starts", message)
         least = sum(run.end - run.start for run in safe if run.has_ended)
-        most = sum(_get_longest_duration(history, run) for run in runs) + unseen * REPORT_DELAY
+        most = sum(_get_longest_duration(history, run) for run in runs) + unseen * REAP_DELAY
         if not least - 0.01 <= seconds <= most:
             message = f"{tenant} has {seconds:.2f} slot-seconds for {least:.2f} to {most:.2f} s"
             yield Violation("usage seconds", message)
@@ -61,5 +63,5 @@ def _may_be_unreported(history: History, run: Run) -> bool:
 def _get_longest_duration(history: History, run: Run) -> float:
     """Return for how long a run may have held its slot."""
     delays = history.stalls + history.outages[run.worker]
-    margin = HANDOVER if run.has_ended and not run.losses else REPORT_DELAY
+    margin = HANDOVER if run.has_ended and not run.losses else REAP_DELAY
     return advance(run.postrun or run.end, margin, delays) - advance(run.start, -HANDOVER, delays)

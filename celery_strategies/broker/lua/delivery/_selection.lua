@@ -10,6 +10,7 @@
 --   lists                        Kombu's lists, queue by queue, highest priority first
 --   first_list                   by position: the index of the queue's first list
 --   places                       two keys for each of those lists: the list itself, and the index of its subqueues
+--   place_counts, left_in_group  what count_own_places() has found so far
 local reservations = require('reservations')
 
 local selection = {}

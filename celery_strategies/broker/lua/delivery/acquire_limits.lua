@@ -20,7 +20,7 @@ local PAUSE_POLL_MS = 1000
 -- See keep_turn().
 local TURN_POLL_MS = 100
 
-this_call.caller_promotes = true
+this_call.promoter = reservations.parse_tag(ARGV[2])
 
 local reservation = reservations.find(ARGV[2])
 local requests = cjson.decode(ARGV[3])

@@ -29,7 +29,7 @@ local woken_for = ARGV[9]
 local preferred_queue = ARGV[10]
 local FIRST_QUEUE_ARGUMENT = 11
 
-this_call.caller_promotes = true
+this_call.promoter = worker_id
 
 if not strategies.by_name[strategy] then
   return redis.error_reply('INVALID strategy: ' .. strategy)

@@ -92,12 +92,18 @@ function queues.set_marker(queue, marker)
   call('ZADD', keys.marker(queue), call('INCR', keys.last_marker(queue)), marker)
 end
 
+-- Return whether the caller will plan the promotions of a queue. A script sets `this_call.promoter` to the id of its
+-- worker if that plans them after the call. A limit may also span queues that only other workers consume.
+local function is_promoted_by_caller(queue)
+  return this_call.promoter and call('ZSCORE', keys.consumers(queue), this_call.promoter)
+end
+
 -- Make promote_scheduled.lua re-evaluate a limit's waiters in a queue at a time, in Unix milliseconds. The earliest
--- such time of a call is `this_call.first_timer`. A script sets `this_call.caller_promotes` if its caller will plan the
--- promotion. Otherwise a new or earlier timer goes to an idle worker, which plans it.
+-- such time of a call is `this_call.first_timer`. Unless the caller plans the promotion, a new or earlier timer goes to
+-- an idle worker.
 function queues.set_timer(queue, limit_id, due_ms)
   local key = keys.timers(queue)
-  if not this_call.caller_promotes and due_ms < (tonumber(call('ZSCORE', key, limit_id)) or math.huge) then
+  if not is_promoted_by_caller(queue) and due_ms < (tonumber(call('ZSCORE', key, limit_id)) or math.huge) then
     queues.set_marker(queue, models.Marker.TIMER)
   end
   call('ZADD', key, due_ms, limit_id)

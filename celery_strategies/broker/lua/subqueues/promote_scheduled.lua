@@ -32,10 +32,10 @@ local limits = require('limits')
 local scheduled = require('scheduled')
 local workers = require_lazily('workers')
 
-this_call.caller_promotes = true
-
 local worker_time_ms = tonumber(ARGV[2])
 local worker_id = ARGV[3]
+this_call.promoter = worker_id
+
 -- Plans of two workers that differ by no more than this are for the same time.
 local PLAN_TOLERANCE_MS = 10
 -- How much later than a queue's promoter its other workers call, in case the promoter has died.

@@ -21,7 +21,7 @@ local STANDBY_POLL_FACTOR = 3
 local TTL_MS = 60000
 local TTL_PER_QUEUE_MS = 1000
 -- By default, a worker sends this many heartbeats in a lease. So an outage finds nearly all of the lease left.
-local HEARTBEATS_PER_LEASE = 12
+local DEFAULT_HEARTBEATS_PER_LEASE = 12
 -- A job whose marker was lost waits for a heartbeat, so a long lease does not raise the default interval beyond this.
 local MAX_DEFAULT_INTERVAL_MS = 2500
 
@@ -186,7 +186,7 @@ local function choose_interval_ms(info, single_active)
   elseif has_unequal_consumers(info) then
     return constants.MIN_HEARTBEAT_INTERVAL_MS -- A standby takes over when it sees that a heartbeat is late.
   end
-  local interval_ms = math.floor(info.lease * 1000 / HEARTBEATS_PER_LEASE)
+  local interval_ms = math.floor(info.lease * 1000 / DEFAULT_HEARTBEATS_PER_LEASE)
   return math.max(constants.MIN_HEARTBEAT_INTERVAL_MS, math.min(MAX_DEFAULT_INTERVAL_MS, interval_ms))
 end
 
