@@ -15,7 +15,8 @@ from tests.compatibility.generated.programs import (
     get_configuration,
 )
 
-SEEDS = range(240)
+#: In the last one, a job survives a revoke with SIGUSR1, and must still get its soft time limit.
+SEEDS = [*range(240), 1311]
 
 
 @pytest.mark.timeout(1200)

@@ -53,6 +53,8 @@ class Child:
         #: Reentrant, because Celery's signal handlers terminate jobs.
         self._lock = threading.RLock()
         self._kill_at = math.inf
+        #: The last job that has reached its soft time limit. A revoke may have sent it the same signal before.
+        self._soft_timed_out_job: int | None = None
         self._startup_deadline = time.monotonic() + startup_timeout
         #: The main process's request for the job ``job_id``.
         self.job: DetachedJob | None = None
@@ -137,7 +139,8 @@ class Child:
                 if self.signal_job(job_id, TERM_SIGNAL, to_group=True):
                     self.exceeded_time_limit = state.time_limit
                     self._kill_at = time.monotonic() + KILL_GRACE_PERIOD
-            elif now > state.soft_deadline and state.soft_timeout_job != job_id:
+            elif now > state.soft_deadline and self._soft_timed_out_job != job_id:
+                self._soft_timed_out_job = job_id
                 state.soft_timeout_job = job_id
                 self.send_signal(signal.SIGUSR1)
 

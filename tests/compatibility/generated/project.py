@@ -47,8 +47,6 @@ class BaseTask(Task):
     def apply_async(self, *args: Any, **options: Any) -> Any:
         if self.name == CHORD_POLLER:
             options.update(queue=SERVICE_QUEUE, routing_key=SERVICE_QUEUE, countdown=SHORT_DELAY)
-            # On a stock gevent worker, two pollers could otherwise starve a job of a lower priority.
-            options["priority"] = 9
         return super().apply_async(*args, **options)
 
     def before_start(self, task_id: str, *_: object) -> None:
@@ -83,6 +81,14 @@ if app.conf.has_setup and not _arguments["stock"]:
     celery_strategies.setup(app, tenant=lambda job: "acme")
 elif not _arguments["stock"]:
     app.conf.imports = ["celery_strategies"]
+
+
+@signals.worker_ready.connect
+def shorten_waits(sender: Any, **_: object) -> None:
+    """A stock gevent worker at its prefetch limit pauses for two seconds, and then serves only probes and pollers."""
+    if _arguments["stock"] and sender.hub is None:
+        drain_events = sender.connection.drain_events
+        sender.connection.drain_events = lambda timeout: drain_events(timeout=SHORT_DELAY / 5)
 
 
 def run_job(
