@@ -46,7 +46,9 @@ class BaseTask(Task):
 
     def apply_async(self, *args: Any, **options: Any) -> Any:
         if self.name == CHORD_POLLER:
-            options.update(queue=SERVICE_QUEUE, routing_key=SERVICE_QUEUE, countdown=SHORT_DELAY)
+            # The delay grows, or on a slow machine two pollers would keep the last slot from all other jobs.
+            delay = min(1, SHORT_DELAY * (1 + options.get("retries", 0) // 10))
+            options.update(queue=SERVICE_QUEUE, routing_key=SERVICE_QUEUE, countdown=delay)
         return super().apply_async(*args, **options)
 
     def before_start(self, task_id: str, *_: object) -> None:
