@@ -9,11 +9,11 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cached_property, partial
+from typing import Any
 
 import kombu
 from celery import Celery
 from kombu.exceptions import KombuError
-from redis import RedisError
 
 from celery_strategies.admin.checks.versions import check_versions
 from celery_strategies.admin.collect import collect_snapshot
@@ -195,6 +195,7 @@ def _check_subscription(app: Celery) -> Iterator[Finding]:
     if not app.conf.worker_enable_remote_control:
         return
     with app.connection_for_read() as connection:
+        unreachable: Any = (KombuError, *connection.connection_errors)
         try:
             diagnostics.probe_subscription(connection, f"{app.conf.control_exchange}.pidbox")
         except ResponseError as error:
@@ -204,7 +205,7 @@ def _check_subscription(app: Celery) -> Iterator[Finding]:
                 "worker_enable_remote_control and start workers with --without-gossip"
             )
             yield Finding("broker", message, hint)
-        except (KombuError, RedisError, OSError):
+        except unreachable:
             return  # Other checks report a server that is unreachable.
 
 
