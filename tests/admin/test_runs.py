@@ -12,6 +12,7 @@ from celery_strategies.broker.constants import EARLIER_RUNS_PROPERTY, MAX_RUNS
 from celery_strategies.broker.models.runs import EarlierRuns
 from celery_strategies.errors import StrategiesError
 from celery_strategies.resumable import job as resumable_job
+from tests.support.packing import read_jobs
 from tests.support.waiting import wait_until
 
 
@@ -125,10 +126,7 @@ def test_a_thousand_attempts_take_bounded_room(app, redis, client, make_worker, 
 
     @app.task(name="poll", bind=True, shared=False, acks_late=True, max_retries=None)
     def poll(task):
-        stored = redis.client.hvals("strategies:messages") + redis.client.hvals(
-            "strategies:records"
-        )
-        sizes.append(len("".join(stored)))
+        sizes.append(sum(len(record + message) for _, record, message in read_jobs(redis.client)))
         if len(sizes) <= 1000:
             error = OSError(str(len(sizes)) * 1000)
             raise task.retry(exc=error, countdown=0) if how == "retry" else Reject(requeue=True)
