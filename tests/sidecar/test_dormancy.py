@@ -255,7 +255,7 @@ def test_a_real_worker_becomes_quiet(redis, start_worker, send, log, pool):
         after = redis.client.info("stats")["total_commands_processed"], count_wakeups(*pids)
         return [(new - old) / 5 for new, old in zip(after, before, strict=True)]
 
-    worker = start_worker(FIVE_QUEUES, pool=pool, slots=8)
+    worker = start_worker(FIVE_QUEUES, pool=pool, slots=8, strategies_lease=None)
     send("a b c")
     log.wait(3)
     pids = worker.processes()
