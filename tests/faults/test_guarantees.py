@@ -21,6 +21,15 @@ def start(start_worker):
     return partial(start_worker, project="tests.faults.guarantees_project")
 
 
+@pytest.fixture
+def start_without_heartbeat(start):
+    """For tests that wait until Celery's consumer logs its attempts to reconnect.
+
+    If Celery's heartbeat event meets the outage first, Kombu retries that until Redis is back, and logs nothing.
+    """
+    return partial(start, "jobs", "--without-heartbeat")
+
+
 # G1
 
 
@@ -105,9 +114,9 @@ def test_a_job_whose_retry_a_full_redis_refuses_waits_for_room(
 
 
 def test_a_retry_survives_a_reconnect_while_its_queue_is_declared(
-    app, broker, start, log, tmp_path
+    app, broker, start_without_heartbeat, log, tmp_path
 ):
-    worker = start()
+    worker = start_without_heartbeat()
     app.send_task("retry_after_outage_begins", (str(tmp_path / "down"),))
     log.wait(1)
     broker.stop()
@@ -294,9 +303,9 @@ def test_a_job_that_redis_has_forgotten_is_listed_and_terminated(redis, app, sta
 
 
 def test_a_dead_child_is_replaced_while_celerys_consumer_cannot_connect(
-    app, broker, start, send, log
+    app, broker, start_without_heartbeat, send, log
 ):
-    worker = start()
+    worker = start_without_heartbeat()
     send("first")
     log.wait(1)
     # The slot, the sidecar and the supervisor keep their connections. The consumer cannot open a new one in time.
@@ -309,8 +318,8 @@ def test_a_dead_child_is_replaced_while_celerys_consumer_cannot_connect(
     assert broker.client.llen("jobs") == 1
 
 
-def test_remote_control_does_not_sit_out_its_backoff(app, broker, start):
-    worker = start()
+def test_remote_control_does_not_sit_out_its_backoff(app, broker, start_without_heartbeat):
+    worker = start_without_heartbeat()
     broker.stop()
     worker.wait_for_line("Trying again in 8.")
     broker.start()
