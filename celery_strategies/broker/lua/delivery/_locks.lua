@@ -52,7 +52,10 @@ end
 -- Return the fencing token (a string) of a queue's lock if this worker is the owner, even past the TTL, else nil.
 function locks.get_token(queue, worker_id)
   local owner, token = unpack(call('HMGET', keys.state(queue), 'lock_owner', 'fencing_token'))
-  return owner == worker_id and tonumber(token) and token or nil
+  if owner == worker_id and tonumber(token) then
+    return token
+  end
+  return nil
 end
 
 -- Record that the queue's running job has ended, and wake an idle worker. The owner keeps the lock.
