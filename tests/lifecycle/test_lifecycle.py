@@ -3,6 +3,8 @@
 By default, a few sequences are drawn, and always the same. ``LIFECYCLE_SEQUENCES=700`` draws that many new ones for
 each of the three kinds of app. Hypothesis shrinks a failing sequence, and prints its steps. That takes minutes,
 which ``LIFECYCLE_NO_SHRINK=1`` saves.
+
+A few sequences cannot reach every row of the table. So each of ``FIXED_STEPS`` is also tried once, on a busy worker.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from contextlib import ExitStack, closing
 from datetime import datetime, timezone
 from functools import partial
 from itertools import count
+from operator import methodcaller
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
@@ -58,6 +61,21 @@ mostly_true = st.sampled_from((True, True, True, False))
 #: Commands aim at a job that exists, by some of its fields. Random selectors would rarely match anything.
 indexes = st.integers(0, 5)
 fields = st.sampled_from(("ids", "ids tenant", "ids task", "tenant", "task", "queue", ""))
+
+#: Calls of the rules below. Index 0 is a running job, with a next step and a scheduled job of the same id.
+FIXED_STEPS = [
+    *(methodcaller("cancel_and_end", 0, "ids", ending) for ending in ("crash", *ENDINGS)),
+    *(methodcaller("revoke_running_job_during_deploy", 0, ending) for ending in ENDINGS),
+    methodcaller("cancel", 0, "ids tenant", terminate=True),
+    methodcaller("revoke", IDS[0], terminate=True),
+    methodcaller("revoke", STEP_ID, terminate=False),
+    methodcaller("fail_and_publish_again", 0, "return"),
+    methodcaller("end_job", 0, "ignore"),
+    methodcaller("move", 0, "ids"),
+    methodcaller("run_now", 0, "ids"),
+    methodcaller("purge", "purge"),
+    methodcaller("purge", "delete"),
+]
 
 
 def describe(job):
@@ -526,9 +544,8 @@ def get_tenant(job):
     return job.args[1]
 
 
-@pytest.mark.timeout(600 + 5 * SEQUENCES)
-@pytest.mark.parametrize("kind", ["tenants", "plain", "groups"])
-def test_each_call_does_what_the_table_says(app, clock, kind):
+@pytest.fixture
+def make_lifecycle(app, clock, kind):
     setup(app, tenant=get_tenant if kind == "tenants" else False)
     if kind == "groups":
         app.conf.update(strategies_group_mode="fifo", strategies_group_key=get_tenant)
@@ -539,6 +556,42 @@ def test_each_call_does_what_the_table_says(app, clock, kind):
         strategies_lost_job_grace=0,
         strategies_max_deliveries=0,
     )
+    with ExitStack() as cleanup, closing(Client(app)) as client:
+        project = Project(app, cleanup)
+        yield lambda: Lifecycle(project, clock, client, kind)
+
+
+@pytest.mark.parametrize("kind", ["tenants"])
+@pytest.mark.parametrize("step", FIXED_STEPS, ids=repr)
+def test_a_call_to_a_busy_worker_does_what_the_table_says(make_lifecycle, step):
+    call = {"task_id": IDS[0], "task": "export", "tenant": "acme", "shape": "plain"}
+    first_calls = [
+        {**call, "shape": "chain"},
+        {**call, "shape": "scheduled", "tenant": "bolt"},
+        *[{**call, "task_id": IDS[1], "task": "durable"}] * SLOTS,
+    ]
+    lifecycle = make_lifecycle()
+    steps = [
+        methodcaller("begin", has_worker=True, first_calls=first_calls),
+        step,
+        # The call must not affect a later job with the same id, on this worker or on the next.
+        methodcaller("publish", call),
+        methodcaller("stop_worker", "return", restart=True),
+        methodcaller("publish", call),
+        methodcaller("pass_time"),
+        methodcaller("end_all_jobs", ["return"] * SLOTS),
+    ]
+    try:
+        for take_step in steps:
+            take_step(lifecycle)
+            lifecycle.agrees_with_the_model()
+    finally:
+        lifecycle.teardown()
+
+
+@pytest.mark.timeout(600 + 5 * SEQUENCES)
+@pytest.mark.parametrize("kind", ["tenants", "plain", "groups"])
+def test_each_call_does_what_the_table_says(make_lifecycle):
     options = settings(
         max_examples=SEQUENCES or QUICK_SEQUENCES,
         derandomize=not SEQUENCES,
@@ -549,6 +602,4 @@ def test_each_call_does_what_the_table_says(app, clock, kind):
         report_multiple_bugs=False,
         suppress_health_check=list(HealthCheck),
     )
-    with ExitStack() as cleanup, closing(Client(app)) as client:
-        project = Project(app, cleanup)
-        run_state_machine_as_test(lambda: Lifecycle(project, clock, client, kind), settings=options)
+    run_state_machine_as_test(make_lifecycle, settings=options)
