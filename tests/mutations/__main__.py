@@ -21,14 +21,14 @@ from tests.mutations.catalog import (
 )
 
 CHECKER_SEEDS = 3
-#: More than CI runs. The test stops at the first finding.
-MODEL_SEEDS = "0:400"
+#: More than CI runs. Each kind of simulation tries the first seeds, which find most faults, before any tries the rest.
+MODEL_SEEDS = ("0:8", "8:32", "32:100", "100:200", "200:400")
 MODEL_TEST = (
     "pytest tests/broker/test_model.py -x --tb=short -p no:celery -p no:docker_tools -p no:randomly"
 )
 LIFECYCLE_TEST = MODEL_TEST.replace("broker/test_model.py", "lifecycle/test_lifecycle.py")
 COMPARISON_TEST = MODEL_TEST.replace("broker/test_model.py", "compatibility/test_generated.py")
-DEFAULTS = {"MODEL_SEEDS": MODEL_SEEDS, "LIFECYCLE_SEQUENCES": "700", "LIFECYCLE_NO_SHRINK": "1"}
+DEFAULTS = {"LIFECYCLE_SEQUENCES": "700", "LIFECYCLE_NO_SHRINK": "1"}
 #: Only a failed assertion or a violated guarantee counts. A syntax error or a timeout does not.
 FINDING = re.compile(
     r"^(?:E +AssertionError: |E +(?=assert )|  (?=G\d|\w+ step:|cancel:))(.+)", re.MULTILINE
@@ -48,6 +48,13 @@ def build_command(mutation: Mutation) -> list[str]:
     return ["tests.checker", "--logs", "logs", "--seeds", ",".join(seeds[:CHECKER_SEEDS])]
 
 
+def list_rounds(mutation: Mutation) -> list[dict[str, str]]:
+    """Return the environment variables for each run of a mutation's detector."""
+    if build_command(mutation) == MODEL_TEST.split() and "MODEL_SEEDS" not in os.environ:
+        return [{"MODEL_SEEDS": seeds} for seeds in MODEL_SEEDS]
+    return [{}]
+
+
 def detect(mutation: Mutation, *, plant: bool) -> list[str]:
     """Run the detector in a copy of the project, and return its findings."""
     with tempfile.TemporaryDirectory(prefix="mutation-") as copy:
@@ -59,9 +66,12 @@ def detect(mutation: Mutation, *, plant: bool) -> list[str]:
             target.write_text(mutation.apply(target.read_text()))
         command = [sys.executable, "-m", *build_command(mutation)]
         env = {**DEFAULTS, **os.environ, "PYTHONPATH": copy}
-        result = subprocess.run(
-            command, cwd=copy, env=env, capture_output=True, text=True, check=False
-        )
+        for variables in list_rounds(mutation):
+            result = subprocess.run(
+                command, cwd=copy, env=env | variables, capture_output=True, text=True, check=False
+            )
+            if result.returncode:
+                break
     findings = FINDING.findall(result.stdout)
     if result.returncode and not findings:
         print(result.stdout, result.stderr, file=sys.stderr)

@@ -281,7 +281,7 @@ MUTATIONS = {
     ),
 }
 
-#: Each of these breaks a rule of ``docs/operate/lifecycle.md``. The generated test in ``tests/lifecycle`` must notice.
+#: Each of these breaks a rule of ``docs/operate/lifecycle.md``. The model in ``tests/lifecycle`` must notice.
 LIFECYCLE_MUTATIONS = {
     "cancel-acts-on-the-id": Mutation(
         "admin/jobs/cancel.py",
