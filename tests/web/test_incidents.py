@@ -334,6 +334,17 @@ def test_long_jobs_are_blamed_although_the_backlog_was_throttled(shop, command):
     assert command("status").startswith("WARN  long jobs: ")
 
 
+def test_long_jobs_are_not_blamed_for_the_jobs_that_a_rate_would_hold_anyway(shop, command):
+    shop.operator.set_limit(task="shop.geocode", rate="6/m", burst=1)
+    shop.publish(shop.geocode, 200, "bolt")
+    shop.run(1)
+    shop.publish(shop.export, 1, "acme coil dune echo fern gale")
+    shop.run(3)
+    shop.operator.delete(JobSelector(queue="mail"))
+    shop.worker.run_for(shop.clock, 15)
+    assert re.search("long jobs: .* with 1 job waiting in queue jobs", command("status"))
+
+
 def test_no_tenant_is_blamed_for_a_rate_that_many_share_evenly(shop, command):
     shop.publish(shop.ping, 1, " ".join(f"t{number}" for number in range(40)))
     shop.run(12)

@@ -48,7 +48,7 @@ def check_capacity(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterat
         if any(queue.starving_behind or queue.name in crowded for queue in queues):
             continue  # Other checks have the cause.
         if finding := _find_cause(store, snapshot, queues):
-            yield finding.affecting(_count_waiting(queues))
+            yield finding.affecting(_count_waiting(snapshot, queues))
 
 
 def _lacks_slots(snapshot: Snapshot, queue: Queue) -> bool:
@@ -57,9 +57,12 @@ def _lacks_slots(snapshot: Snapshot, queue: Queue) -> bool:
     return bool(queue.consumers) and are_busy and snapshot.count_ready_jobs(queue) > 0
 
 
-def _count_waiting(queues: list[Queue]) -> int:
-    """Count the jobs that need a slot. A task's throttled jobs stay in that state until they get one."""
-    return sum(queue.counts.waiting or queue.counts.throttled for queue in queues)
+def _count_waiting(snapshot: Snapshot, queues: list[Queue]) -> int:
+    """Count the jobs that need a slot.
+
+    A task's throttled jobs stay in that state until they get one. They count as far as their limit has room.
+    """
+    return sum(queue.counts.waiting or snapshot.count_ready_jobs(queue) for queue in queues)
 
 
 def _measure_wait(queues: list[Queue], waiters: list[Waiter], ages: list[float]) -> float:
@@ -91,7 +94,7 @@ def _find_cause(store: PartitionStore, snapshot: Snapshot, queues: list[Queue]) 
     if wait < MIN_WAIT:
         return None
     names = _name_queues(queues)
-    waiting = _count_waiting(queues)
+    waiting = _count_waiting(snapshot, queues)
     slots = "the only slot" if len(jobs) == 1 else f"all {len(jobs):,} slots"
     effect = f"{format_count(waiting)} waiting in {names}, for up to {format_duration(wait)}"
     flood = _check_flood(queues, waiters, len(jobs))
