@@ -8,7 +8,7 @@ import os
 import time
 
 import redis
-from celery import Celery, signals
+from celery import Celery, Task, signals
 
 from celery_strategies import checkpoint, last_checkpoint
 
@@ -25,6 +25,15 @@ signals.worker_ready.connect(lambda **_: print("The worker is ready"), weak=Fals
 @app.task(name="job")
 def job(*_: object) -> None:
     """Do nothing."""
+
+
+@app.task(name="retrying_job", bind=True)
+def retrying_job(task: Task, *_: object) -> None:
+    """Fail as in an outage of a provider, and retry in an hour."""
+    message = (
+        "HTTPSConnectionPool(host='api.example.com', port=443): Read timed out. (read timeout=10)"
+    )
+    raise task.retry(exc=ConnectionError(message), countdown=3600)
 
 
 @app.task(name="async_job")

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import time
+from contextlib import closing
 from typing import Any
 
 from celery import Celery
@@ -28,11 +29,19 @@ SIZES = {
     "large": ("100 kB of arguments", 100_000, 300),
 }
 NAMES = tuple(SIZES)
-HEADER = ("Bytes a job", "stock, waiting", "stock, scheduled", "unsorted", "sorted", "scheduled")
+HEADER = (
+    "Bytes a job",
+    "stock, waiting",
+    "stock, scheduled",
+    "unsorted",
+    "sorted",
+    "scheduled",
+    "retrying",
+)
 
 
 def measure(size: int, count: int, *, stock: bool) -> list[float]:
-    """Return the bytes of a job in Kombu's list, of a sorted one unless *stock*, and of a scheduled one."""
+    """Return the bytes of a job, for the columns of ``HEADER`` that belong to stock Celery or to this package."""
     with run_redis() as server, Celery(broker=server.url, set_as_current=False) as app:
         client: Any = server.client
         if not stock:
@@ -46,7 +55,7 @@ def measure(size: int, count: int, *, stock: bool) -> list[float]:
         def add_jobs(number: int, queue: str, countdown: int | None = None) -> float:
             before = get_bytes()
             for _ in range(number):
-                app.send_task("parent_job", ["x" * size], queue=queue, countdown=countdown)
+                app.send_task("retrying_job", ["x" * size], queue=queue, countdown=countdown)
             wait_until(lambda: not client.exists("jobs"), "the worker has taken the jobs", 120)
             return (get_bytes() - before) / number
 
@@ -57,8 +66,17 @@ def measure(size: int, count: int, *, stock: bool) -> list[float]:
             scheduled = add_jobs(count, "jobs", 3600)
             if stock:
                 return [listed, scheduled]
-            Client(app).pause(queue="jobs")
-            return [listed, add_jobs(count, "jobs"), scheduled]
+            before = get_bytes()
+            add_jobs(count, "jobs")
+            with closing(Client(app)) as admin:
+                wait_until(
+                    lambda: admin.get_snapshot().queues["jobs"].counts.scheduled == 10 + 2 * count,
+                    "all jobs wait for their retry",
+                    120,
+                )
+                retrying = (get_bytes() - before) / count
+                admin.pause(queue="jobs")
+            return [listed, add_jobs(count, "jobs"), scheduled, retrying]
 
 
 def add_arguments(_parser: argparse.ArgumentParser) -> None:
