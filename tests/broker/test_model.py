@@ -660,17 +660,23 @@ class RandomRun(LongJobSimulation):
         queue, tenant = self.random.choice(self.queues), self.random.choice(self.tenants)
         if self.model.options[queue.name].tenant_header:
             self.fill_slots()
-            for worker in self.workers:
-                for slot in list(worker.deliveries):
-                    self.ack(worker, slot)
+            self.ack_all()
             self.wait(1000)
             jobs = [
                 job for job in self.model.select(State.QUEUED, queue.name) if job.tenant == tenant
             ]
-            names = {job.name for job in jobs}
-            stored = [each for each in self.read_queued(queue.name) if get_name(each.raw) in names]
-            self.record_purge(jobs, sum(self.apply([*map(Edit, stored)])))
+            self.delete_jobs(queue.name, jobs)
             self.fill_slots()
+
+    def ack_all(self) -> None:
+        for worker in self.workers:
+            for slot in list(worker.deliveries):
+                self.ack(worker, slot)
+
+    def delete_jobs(self, queue: str, jobs: list[Job]) -> None:
+        names = {job.name for job in jobs}
+        stored = [each for each in self.read_queued(queue) if get_name(each.raw) in names]
+        self.record_purge(jobs, sum(self.apply([*map(Edit, stored)])))
 
     def record_purge(self, jobs: list[Job], deleted: int) -> None:
         self.log("purge", jobs)
@@ -872,6 +878,50 @@ class CrowdRun(RandomRun):
                 execute("HSET", key, field, virtual_time)
 
 
+class ThrottledRun(RandomRun):
+    """A short run in which most jobs wait for a limit: for their tenant's, or for a rate with a burst."""
+
+    steps = 30
+
+    def __init__(self, store: SimulatedStore, random: Random) -> None:
+        super().__init__(store, random)
+        self.tenants = ["a", "b"]
+        self.priorities = list(PRIORITIES[:2])
+        self.tasks = [(), (), (BURST,)]
+        self.claims = [None]
+
+    @staticmethod
+    def draw_queues(random: Random) -> dict[str, QueueOptions]:
+        return {"q0": replace(FAIR, tenant_limits={"a": LimitRule(1)})}
+
+    def draw_actions(self) -> dict[Callable[[], None], float]:
+        return {
+            self.step_slot: 10,
+            self.publish_jobs: 15,
+            self.pass_time: 3,
+            self.sit_out_backoff: 5,
+            self.delete_first_waiters: 5,
+        }
+
+    def sit_out_backoff(self) -> None:
+        """Let the running jobs back off for so long that a burst could build up, and then start what may start."""
+        self.fill_slots()
+        for worker in self.workers:
+            for slot, delivery in list(worker.deliveries.items()):
+                if delivery.started_at and delivery.job.limits:
+                    self.back_off(worker, slot, 5000)
+        self.wait(5010)
+        self.fill_slots()
+
+    def delete_first_waiters(self) -> None:
+        """Delete the most urgent jobs just after their limit has unblocked them. The others must take their place."""
+        self.fill_slots()
+        self.ack_all()
+        queued = self.model.select(State.QUEUED)
+        self.delete_jobs("q0", [job for job in queued if job.priority == self.priorities[0]])
+        self.fill_slots()
+
+
 class FairShareRun(Simulation):
     """Tenants with a constant backlog, whose starts or run times must be proportional to their weights."""
 
@@ -963,6 +1013,11 @@ def test_busy_queues_follow_the_model(store: SimulatedStore):
 def test_crowded_queues_follow_the_model(store: SimulatedStore):
     for seed in SEEDS[::2]:
         run_seed(CrowdRun, store, seed)
+
+
+def test_throttled_jobs_follow_the_model(store: SimulatedStore):
+    for seed in SEEDS[::2]:
+        run_seed(ThrottledRun, store, seed)
 
 
 def test_long_jobs_follow_the_model(store: SimulatedStore):
