@@ -41,6 +41,17 @@ def test_short_jobs_keep_the_slot_that_a_long_job_has_left(fleet: Fleet, weight,
     assert (sorted(served[:8]), served[8]) == (sorted("aaaabbbb"), "h")
 
 
+def test_a_tenants_load_is_restored_with_its_running_jobs(fleet: Fleet):
+    fleet.publish("hog*20")
+    assert fleet.fetch(4) == "hog1 hog2 hog3 hog4"
+    fleet.store.connection.execute("DEL", KEYS.running)
+    fleet.publish("a*9")
+    slot = fleet.slots["hog1"]
+    assert fetch_tenants(slot, 1) == "a"
+    assert sum(fleet.store.refresh_reservations_in_batches("worker")) == 3
+    assert fetch_tenants(slot, 9) == "aaaaaaaah"
+
+
 def test_a_tenant_of_a_tiny_weight_does_not_change_how_the_others_share(fleet: Fleet):
     fleet.publish("hog*20 tiny*5:0.001")
     assert fleet.fetch(4) == "hog1 hog2 hog3 hog4"

@@ -813,6 +813,28 @@ class LongJobRun(RandomRun):
         }
 
 
+class RivalsRun(RandomRun):
+    """A short run in which the long jobs of two equal tenants compete across priorities, some of them under a rate."""
+
+    steps = 30
+
+    def __init__(self, store: SimulatedStore, random: Random) -> None:
+        super().__init__(store, random)
+        self.tenants = ["a", "b"]
+        self.weights = {tenant: [None] for tenant in self.tenants}
+        self.priorities = list(PRIORITIES[:2])
+        self.tasks = [(), (), (RATE,)]
+        self.claims = [None]
+        self.concurrencies = [None]
+
+    @staticmethod
+    def draw_queues(random: Random) -> dict[str, QueueOptions]:
+        return {"q0": FAIR}
+
+    def draw_actions(self) -> dict[Callable[[], None], float]:
+        return {self.step_slot: 5, self.pass_time: 3, self.reach_checkpoints: 10}
+
+
 class BusyQueuesRun(RandomRun):
     """A short run in which queues with backlogs compete for few slots under ``least_busy``, and so borrow them."""
 
@@ -1018,6 +1040,11 @@ def test_crowded_queues_follow_the_model(store: SimulatedStore):
 def test_throttled_jobs_follow_the_model(store: SimulatedStore):
     for seed in SEEDS[::2]:
         run_seed(ThrottledRun, store, seed)
+
+
+def test_rival_tenants_follow_the_model(store: SimulatedStore):
+    for seed in SEEDS[::4]:
+        run_seed(RivalsRun, store, seed)
 
 
 def test_long_jobs_follow_the_model(store: SimulatedStore):

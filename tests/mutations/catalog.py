@@ -190,7 +190,9 @@ MUTATIONS = {
         "passed_over",
     ),
     "ended-job-keeps-its-load": Mutation(
-        "broker/lua/limits/_limits.lua", "fair_share.update_load(queue, tenant)"
+        "broker/lua/fair_share/_fair_share.lua",
+        "  end\n  reposition(state, delta)\n  reposition_elsewhere(state)",
+        "  end\n  reposition(state, delta)",
     ),
     "wait-list-ignores-weight": Mutation(
         "broker/lua/limits/_wait_lists.lua",
