@@ -69,7 +69,6 @@ class SlotsStep(bootsteps.StartStopStep):
     def create(self, consumer: Consumer) -> None:
         """Replace the task consumer. Make remote control reconnect promptly, also in a green worker."""
         start_steps = consumer.blueprint.start
-        ensure_connected = consumer.ensure_connected
         self.restorer = StateRestorer(consumer)
 
         @reconnect_on_temporary_errors()
@@ -78,25 +77,8 @@ class SlotsStep(bootsteps.StartStopStep):
             consumer.connection = None
             start_steps(consumer)
 
-        def connect_and_select(connection: Connection) -> Connection:
-            """Let Kombu choose a server of the failover list, and make the slots and the sidecar follow."""
-            broker = consumer.pool.context.broker
-            if consumer.connection is not None:
-                # An additional connection, such as a green worker's for remote control, must not cause a failback.
-                broker.start_at_selected_server(connection)
-            connection = ensure_connected(
-                shorten_reconnect_delay(add_timeouts(connection), consumer.pool.table.worker)
-            )
-            broker.select_server(connection)
-            if consumer.pool.is_green:
-                end_waits_at_shutdown(connection, consumer.pool.table.worker)
-            if consumer.connection is None:
-                self.connected_at = time.monotonic()
-                self.restorer.on_consumer_connect()
-            return allow_declarations_when_full(connection)
-
         consumer.blueprint.start = start_without_connection
-        consumer.ensure_connected = connect_and_select
+        consumer.ensure_connected = partial(self._connect, consumer, consumer.ensure_connected)
         upstream.call_after(consumer, "on_ready", partial(self._release_slots, consumer))
         warn_about_hidden_commands()
         self.task_limits = get_task_limits(consumer.app)  # Before the children inherit them.
@@ -110,6 +92,30 @@ class SlotsStep(bootsteps.StartStopStep):
                 reply_over_own_connection(consumer, step.box.node)
                 if step.is_green:
                     step.box.loop = partial(run_with_reconnect, step.box, self.restorer.invalidate)
+
+    def _connect(
+        self,
+        consumer: Consumer,
+        ensure_connected: Callable[[Connection], Connection],
+        connection: Connection,
+    ) -> Connection:
+        """Let Kombu choose a server of the failover list, and make the slots and the sidecar follow."""
+        broker = consumer.pool.context.broker
+        if consumer.connection is not None:
+            # An additional connection, such as a green worker's for remote control, must not cause a failback.
+            broker.start_at_selected_server(connection)
+        connection = ensure_connected(
+            shorten_reconnect_delay(add_timeouts(connection), consumer.pool.table.worker)
+        )
+        broker.select_server(connection)
+        if consumer.pool.is_green:
+            end_waits_at_shutdown(connection, consumer.pool.table.worker)
+        if self._control and self._control.is_green:
+            add_pidbox_health_check(connection, self._control.box.node, consumer.pool.context)
+        if consumer.connection is None:
+            self.connected_at = time.monotonic()
+            self.restorer.on_consumer_connect()
+        return allow_declarations_when_full(connection)
 
     def start(self, consumer: Consumer) -> None:
         """Install the remote control handlers, and start the timers.
@@ -143,9 +149,6 @@ class SlotsStep(bootsteps.StartStopStep):
             periodic.append((LEASE_CHECK_INTERVAL, check_primary))
         if control := self._control:
             control.box.node.handlers = handlers
-            if control.is_green:
-                check_health = partial(check_pidbox_health, control.box.node, pool.context)
-                periodic.append((HEALTH_CHECK_INTERVAL, check_health))
         elif len(pool.context.broker.servers) > 1:
             periodic.append((HEALTH_CHECK_INTERVAL, partial(fail_over_if_unreachable, consumer)))
         autoscaler = consumer.controller.autoscaler
@@ -273,6 +276,25 @@ def run_with_reconnect(pidbox: gPidbox, on_error: Callable[[], None], consumer: 
                 return  # If Celery is reconnecting too, it starts a new loop.
 
 
+def add_pidbox_health_check(connection: Connection, node: Any, context: WorkerContext) -> None:
+    """Check a green worker's connection between its waits, if it is the one on which *node* listens.
+
+    A timer must not do this. It has a greenlet of its own, and if two greenlets read from a socket, one of them dies.
+    """
+    checked_at = time.monotonic()
+
+    def check_if_due() -> None:
+        nonlocal checked_at
+        if node.channel is None or node.channel.connection is not connection.transport:
+            return
+        interval = get_interval(context.table.worker, HEALTH_CHECK_INTERVAL)
+        if time.monotonic() >= checked_at + interval:
+            checked_at = time.monotonic()
+            check_pidbox_health(node, context)
+
+    check_before_waiting(connection, check_if_due)
+
+
 def check_pidbox_health(node: Any, context: WorkerContext) -> None:
     """Ping a green worker's remote control connection, and drop it if silent. Kombu's hub does so for other pools.
 
@@ -282,8 +304,6 @@ def check_pidbox_health(node: Any, context: WorkerContext) -> None:
     if len(context.broker.servers) == 1 and _is_unreachable(context.table.worker):
         return
     channel = node.channel
-    if channel is None or channel.connection is None:
-        return
     if channel.subclient.connection is not None:  # Until Kombu has connected, redis-py would raise.
         cycle = channel.connection.cycle
         cycle.maybe_check_subclient_health()

@@ -29,13 +29,20 @@ def test_the_connection_outlasts_a_stall_of_the_only_server(monkeypatch, servers
 
 
 def test_a_connection_that_is_still_being_opened_is_not_checked(app):
-    """The timer's greenlet can run while Kombu waits for the connection, for example during a failover."""
+    """Kombu subscribes in its first wait. During a failover, a check can be due before that."""
     with app.connection_for_read() as connection:
         node = app.control.mailbox.Node("worker", channel=connection.channel())
         node.listen()
         subscriber = node.channel.subclient
         check_pidbox_health(node, build_context())
         assert subscriber.connection is None
+
+
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+def test_only_the_greenlet_that_listens_checks_the_connection(start_worker, log, pool):
+    """A check may reconnect. If another greenlet then read from the socket too, remote control would end for good."""
+    start_worker(pool=pool, project="tests.worker.pools.green_control_project")
+    assert set(log.wait(2)) == {"checked by the listener"}
 
 
 def test_a_dropped_socket_is_not_polled_any_more(start_redis, monkeypatch):
