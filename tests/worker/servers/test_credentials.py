@@ -76,7 +76,8 @@ def test_bindings_are_restored_although_the_provider_has_failed(server, rotate, 
 
 @pytest.mark.slow
 def test_a_child_is_replaced_while_the_provider_hangs(server, rotate, start, send, log, tmp_path):
-    worker = start()
+    # Only the sidecar may need credentials. Celery would open connections for these two after it is ready.
+    worker = start("jobs", "--without-heartbeat", worker_enable_remote_control=False)
     sidecar = wait_for_sidecar(server)
     (tmp_path / f"hang-{worker.process.pid}").touch()
     server.client.client_kill_filter(_id=sidecar["id"])
