@@ -29,11 +29,13 @@ def job(*_: object) -> None:
 
 @app.task(name="retrying_job", bind=True)
 def retrying_job(task: Task, *_: object) -> None:
-    """Fail as in an outage of a provider, and retry in an hour."""
+    """Fail as in an outage of a provider. Retry twice at once, and then in an hour."""
     message = (
         "HTTPSConnectionPool(host='api.example.com', port=443): Read timed out. (read timeout=10)"
     )
-    raise task.retry(exc=ConnectionError(message), countdown=3600)
+    # A message keeps three earlier runs, so it stops growing with its third retry.
+    countdown = 3600 if task.request.retries == 2 else 0
+    raise task.retry(exc=ConnectionError(message), countdown=countdown)
 
 
 @app.task(name="async_job")

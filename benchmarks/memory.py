@@ -49,6 +49,7 @@ def measure(size: int, count: int, *, stock: bool) -> list[float]:
 
         def get_bytes() -> int:
             time.sleep(3)  # Redis shrinks the buffers of idle clients.
+            client.slowlog_reset()  # Its entries count as used memory.
             info = client.info("memory")
             return info["used_memory"] - info["mem_clients_normal"]
 
@@ -56,7 +57,7 @@ def measure(size: int, count: int, *, stock: bool) -> list[float]:
             before = get_bytes()
             for _ in range(number):
                 app.send_task("retrying_job", ["x" * size], queue=queue, countdown=countdown)
-            wait_until(lambda: not client.exists("jobs"), "the worker has taken the jobs", 120)
+            wait_until(lambda: not client.exists("jobs"), "the worker has taken the jobs", 600)
             return (get_bytes() - before) / number
 
         pool = "prefork" if stock else "strategies"
@@ -71,8 +72,8 @@ def measure(size: int, count: int, *, stock: bool) -> list[float]:
             with closing(Client(app)) as admin:
                 wait_until(
                     lambda: admin.get_snapshot().queues["jobs"].counts.scheduled == 10 + 2 * count,
-                    "all jobs wait for their retry",
-                    120,
+                    "all jobs wait for their last retry",
+                    600,
                 )
                 retrying = (get_bytes() - before) / count
                 admin.pause(queue="jobs")
