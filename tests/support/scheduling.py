@@ -9,12 +9,14 @@ from xdist.scheduler import LoadFileScheduling
 
 #: The typical seconds that a test takes: if it is marked slow, and if not.
 SLOW_SECONDS, QUICK_SECONDS = 2, 0.05
+#: The tests of these files share nothing, and in one process they would take longer than all other tests.
+SPLIT_FILES = ("/docs/test_pages.py", "/apps/test_apps.py")
 
 
 def get_scope(nodeid: str) -> str:
     """Return the name of the tests that one process runs together: those of a file, which may share workers."""
-    # In one process, the pages of the documentation would take longer than all other tests.
-    return nodeid if "/docs/test_pages.py::" in nodeid else nodeid.partition("::")[0]
+    path = nodeid.partition("::")[0]
+    return nodeid if path.endswith(SPLIT_FILES) else path
 
 
 def sort_longest_first(items: list[pytest.Item]) -> None:

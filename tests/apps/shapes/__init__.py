@@ -1,0 +1,1 @@
+"""The apps of the tour, one in each module."""
