@@ -30,6 +30,7 @@ from celery_strategies.settings import (
     LimitRule,
     LimitSettings,
     Settings,
+    get_period_ms,
     parse_limit_rule,
     validate_name,
 )
@@ -183,12 +184,13 @@ def get_job_limits(
             message = f"limit {name}: cannot compute the {part} for task {task.name}: {reason}"
             raise LimitError(message) from error
         rule = _configure(declaration.rule, configured.tasks.get(name))
+        period_ms = configured.periods_ms.get(name, declaration.period_ms)
         job_limit = TaskLimit(
             _build_name(name, (tenant or "") if declaration.per_tenant else None, key),
             rule,
             duration_ms=declaration.duration_ms,
             cost=cost,
-            max_cost=_get_max_cost(declaration, rule),
+            max_cost=_get_max_cost(declaration.cost, rule, period_ms),
         )
         _check_cost(job_limit, cost or 0)
         limits.append(job_limit)
@@ -205,13 +207,12 @@ def _check_cost(job_limit: TaskLimit, cost: float) -> None:
         )
 
 
-def _get_max_cost(declaration: LimitDeclaration, rule: LimitRule) -> float:
+def _get_max_cost(cost: Cost | None, rule: LimitRule, period_ms: float) -> float:
     """Return the highest cost of one job. A fixed cost is always allowed, since no caller has chosen it."""
-    if declaration.cost is None or not rule.interval_ms:
+    if cost is None or not rule.interval_ms:
         return math.inf
-    period_ms = max(MIN_COST_PERIOD_MS, declaration.period_ms)
-    bound = (rule.burst or 1) + round(period_ms / rule.interval_ms)
-    return bound if callable(declaration.cost) else max(bound, float(declaration.cost))
+    bound = (rule.burst or 1) + round(max(MIN_COST_PERIOD_MS, period_ms) / rule.interval_ms)
+    return bound if callable(cost) else max(bound, float(cost))
 
 
 def get_cost_limit_name(task: Task, name: str | None) -> str:
@@ -337,9 +338,7 @@ def _build_decorator(
         raise invalid_setting(
             f"{decorator_name}: cost", cost, f"must be a callable, or {COST_RULE}"
         )
-    period_ms = (
-        0 if cost is None else rule.interval_ms * float(str(options["rate"]).partition("/")[0])
-    )
+    period_ms = 0 if cost is None else get_period_ms(options["rate"])
     declaration = LimitDeclaration(rule, name, key, 1000 * seconds, cost, per_tenant, period_ms)
     return build_decorator(
         decorator_name, partial(_attach_declaration, declaration), key=key, cost=cost

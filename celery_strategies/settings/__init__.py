@@ -18,6 +18,7 @@ from celery_strategies.settings.models import (
     WorkerPlacement,
 )
 from celery_strategies.settings.validators import (
+    get_period_ms,
     parse_concurrency,
     parse_limit_parts,
     parse_limit_rule,

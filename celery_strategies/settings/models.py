@@ -161,6 +161,7 @@ class LimitSettings:
         queues: Rules by queue name.
         tenant_default: The ``"*"`` entry, which applies to each tenant not in ``tenants``.
         per_tenant: The ``per_tenant`` option of the entries of ``tasks`` that have one.
+        periods_ms: The period of each rate in ``tasks``, such as a day for ``"1000/d"``.
     """
 
     tasks: Mapping[str, LimitRule] = field(default_factory=dict)
@@ -168,6 +169,7 @@ class LimitSettings:
     queues: Mapping[str, LimitRule] = field(default_factory=dict)
     tenant_default: LimitRule | None = None
     per_tenant: Mapping[str, bool] = field(default_factory=dict)
+    periods_ms: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

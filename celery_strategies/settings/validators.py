@@ -155,6 +155,11 @@ def _parse_interval_ms(setting: str, rate: object) -> float:
     return float(match[2] or 1) * RATE_UNITS_MS[match[3]] / float(match[1])
 
 
+def get_period_ms(rate: object) -> float:
+    """Return the period of a valid rate in milliseconds: 10,000 for ``"100/10s"``."""
+    return _parse_interval_ms("rate", f"1/{str(rate).partition('/')[2]}")
+
+
 def _validate_integer(setting: str, value: object, minimum: int, maximum: float = math.inf) -> int:
     """Require an integer within inclusive bounds."""
     if isinstance(value, bool) or not isinstance(value, int) or not minimum <= value <= maximum:
@@ -293,7 +298,12 @@ def _parse_limits(setting: str, value: object) -> LimitSettings:
         for name, options in value.get("tasks", {}).items()
         if "per_tenant" in options
     }
-    return LimitSettings(tasks, tenants, queues, tenant_default, per_tenant)
+    periods_ms = {
+        validate_name(name): get_period_ms(options["rate"])
+        for name, options in value.get("tasks", {}).items()
+        if tasks[validate_name(name)].interval_ms
+    }
+    return LimitSettings(tasks, tenants, queues, tenant_default, per_tenant, periods_ms)
 
 
 def _parse_limit_section(setting: str, section: object, kind: str) -> dict[str, LimitRule]:

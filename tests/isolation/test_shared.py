@@ -23,6 +23,24 @@ def test_a_cost_beyond_the_bound_fails_its_job_alone(app, make_worker, clock, ra
     assert f"at most {bound:,}" in Client(app).get_job(refused.id).failure.reason
 
 
+@pytest.mark.parametrize(
+    ("declared", "configured", "bound"),
+    [
+        ("1000/m", {"rate": "10000/d"}, 1 + 10_000),
+        ("10000/d", {"rate": "10/m"}, 1 + 600),
+        ("10000/d", {"to": 5}, 1 + 10_000),
+    ],
+)
+def test_the_bound_follows_a_rate_in_the_settings(app, make_worker, declared, configured, bound):
+    @app.task(shared=False)
+    @limit(rate=declared, name="mails", cost=lambda count: count)
+    def send_mails(count): ...
+
+    refused = send_mails.delay(bound + 1)
+    make_worker(strategies_limits={"tasks": {"mails": configured}}).drain()
+    assert f"at most {bound:,}" in Client(app).get_job(refused.id).failure.reason
+
+
 def test_a_settled_cost_is_charged_up_to_the_bound(app, make_worker, clock, caplog):
     @app.task(shared=False, ignore_result=False)
     @limit(rate="100/s", cost=1)

@@ -54,6 +54,7 @@ def test_unset_settings_have_defaults() -> None:
                 tasks={"proj.call": LimitRule(interval_ms=600, burst=10)},
                 tenants={"7": LimitRule(concurrency=1, interval_ms=2000)},
                 tenant_default=LimitRule(concurrency=5),
+                periods_ms={"proj.call": 60_000},
             ),
         ),
         ("fair_share", True, True),
