@@ -33,7 +33,7 @@ from celery_strategies.publishing.middleware import tenant_middleware
 from celery_strategies.publishing.tenant import NO_TENANT, OutgoingJob, Tenant
 from celery_strategies.settings.loader import DEFAULTS_KEY, RECOMMENDED
 from celery_strategies.upstream import patches
-from celery_strategies.upstream.app import forget_task_sender
+from celery_strategies.upstream.app import forget_task_sender, unwrap_app
 from celery_strategies.version import __version__
 
 if TYPE_CHECKING:
@@ -120,6 +120,7 @@ def setup(
         celery_strategies.setup(app, tenant=lambda job: job.argument("customer"))
         ```
     """
+    app = unwrap_app(app)
     patches.apply_once(patches.When.SETUP)
     changes: dict[str, object] = {DEFAULTS_KEY: RECOMMENDED}
     if tenant is not None:

@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
-from functools import wraps
+from functools import cached_property, wraps
 from itertools import islice
 from types import EllipsisType
 from typing import Any, TypeVar, cast
@@ -81,6 +81,7 @@ from celery_strategies.settings import ALL_TENANTS, read_settings, validate_name
 from celery_strategies.stats.buckets import Resolution
 from celery_strategies.stats.models import UsageByTenant
 from celery_strategies.stats.store import get_usage
+from celery_strategies.upstream.app import unwrap_app
 from celery_strategies.utils import is_number, to_seconds
 from celery_strategies.worker.limit_overrides import Override
 
@@ -165,13 +166,13 @@ class Client:
     """
 
     def __init__(self, app: Celery, actor: str | Actor | None = None) -> None:
-        if isinstance(app, str):
+        if issubclass(type(app), str):  # isinstance() would resolve a proxy.
             raise TypeError("app must be your project's Celery app, and not a URL")
         if isinstance(actor, str):
             actor = Actor(actor, "python")
         if not isinstance(actor, Actor | None):
             raise TypeError(f"actor = {actor!r}: must be a user name")
-        self.app = app
+        self._given_app = app
         self.actor = actor or Actor.for_current_user()
         #: By process id, because a child must not use its parent's connection.
         self._stores: dict[int, PartitionStore] = {}
@@ -183,6 +184,11 @@ class Client:
 
     def __exit__(self, *exc_info: object) -> None:
         self.close()
+
+    @cached_property
+    def app(self) -> Celery:
+        """The app. A proxy such as `current_app` is resolved on first use, by when an app factory has run."""
+        return unwrap_app(self._given_app)
 
     @property
     def store(self) -> PartitionStore:
@@ -197,6 +203,9 @@ class Client:
 
     def close(self) -> None:
         """Disconnect. The next call connects again."""
+        vars(self).pop(
+            "app", None
+        )  # A proxy may stand for another app by then, as in the next test.
         if store := self._stores.pop(os.getpid(), None):
             store.partitions.close()
 

@@ -14,6 +14,7 @@ from celery_strategies.admin.bare_app import named_apps
 from celery_strategies.cli.options import Group, get_app_option
 from celery_strategies.cli.output import wrap_error
 from celery_strategies.errors import StrategiesError, suggest_name
+from celery_strategies.upstream.app import unwrap_app
 
 #: The headings of ``--help``. Under each, the subcommands with the module of this package that defines them.
 SECTIONS = {
@@ -72,5 +73,7 @@ class LazyGroup(Group):
 @click.group(cls=LazyGroup)
 def strategies(**_preload_options: object) -> None:
     """Inspect and control the queues of workers that run with -P strategies."""
+    context = click.get_current_context().obj
+    context.app = unwrap_app(context.app)
     if get_app_option():
-        named_apps.add(click.get_current_context().obj.app)
+        named_apps.add(context.app)

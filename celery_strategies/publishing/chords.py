@@ -18,6 +18,7 @@ from celery_strategies.publishing.tenant import (
     get_tenant_spec,
 )
 from celery_strategies.settings import Settings, read_settings
+from celery_strategies.upstream.app import unwrap_app
 
 
 def wrap_chord_run(run: Callable[..., object]) -> Callable[..., object]:
@@ -27,15 +28,13 @@ def wrap_chord_run(run: Callable[..., object]) -> Callable[..., object]:
     def run_chord(
         chord: Any, /, header: Any, body: Any, partial_args: Any, *args: object, **options: Any
     ) -> object:
-        settings, _ = read_settings(chord.app.conf)
+        app = unwrap_app(chord.app)
+        settings, _ = read_settings(app.conf)
         if settings.fair_share:
             spec = get_tenant_spec(settings)
             parent = {spec.name_header: None, **spec.mark_inherited(get_parent_headers(spec))}
             inherited = {parent[spec.name_header]}
-            if (
-                len(_predict_tenants(chord.app, settings, header, partial_args or (), inherited))
-                > 1
-            ):
+            if len(_predict_tenants(app, settings, header, partial_args or (), inherited)) > 1:
                 body.options[PARENT_OPTION] = parent
         return run(chord, header, body, partial_args, *args, **options)
 

@@ -21,7 +21,7 @@ from celery_strategies.publishing.tenant import call_resolver
 from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict
 from celery_strategies.settings import Settings
 from celery_strategies.topics.store import Subscription, SubscriptionStore
-from celery_strategies.upstream.app import has_queue_selection
+from celery_strategies.upstream.app import has_queue_selection, unwrap_app
 
 if TYPE_CHECKING:
     from celery.worker.consumer import Consumer
@@ -73,8 +73,8 @@ class EventBus:
     """
 
     def __init__(self, app: Celery) -> None:
-        self.app = app
-        app.steps["consumer"].add(DeclareSubscriptions)
+        self.app = unwrap_app(app)
+        self.app.steps["consumer"].add(DeclareSubscriptions)
 
     def on(
         self, *patterns: str, queue: str, rank: int | None = None, **options: Any

@@ -6,12 +6,12 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, TypeAlias
 
-from celery import Celery
+from celery import Celery, Task
 from celery._state import _get_active_apps, _task_stack  # type: ignore[attr-defined]
 from celery.backends.base import DisabledBackend
-from celery.local import Proxy
 from kombu.utils.json import dumps
 
 from celery_strategies.errors import unsupported_broker
@@ -32,8 +32,26 @@ def get_apps() -> list[Celery]:
 
 
 def unwrap_app(app: Any) -> Celery:
-    """Return an app, or the app behind a proxy."""
-    return app._get_current_object() if isinstance(app, Proxy) else app
+    """Return an app, or the app behind a proxy such as ``current_app``. Call this wherever an app enters the package.
+
+    A proxy may have no weak references, and may stand for another app in the next thread. Each library's proxy has its
+    own way to unwrap it, but all of them return the bound methods of the real object.
+    """
+    return app.set_current.__self__
+
+
+def find_running_request() -> tuple[Task, object] | None:
+    """Return the task and the request of the innermost job in ``task_stack``. A direct call of a task is not a job."""
+    for task in reversed(task_stack.stack):
+        for request in reversed(task.request_stack.stack):
+            if not request.called_directly:
+                return task, request
+    return None
+
+
+def has_context_stacks() -> bool:
+    """Return whether the caller's ``task_stack`` is a copy, which ``copy_stacks_to_context`` has made."""
+    return context_stacks.get() is not None
 
 
 def forget_task_sender(app: Celery) -> None:

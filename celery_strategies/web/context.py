@@ -24,9 +24,10 @@ class Dashboard:
     """The Celery app, and the caches of its broker's state."""
 
     def __init__(self, app: Celery) -> None:
-        self.app = app
         self.reader = Client(app)
-        self.checker = Checker(app)
+        #: Resolved now, because ``current_app`` may be another app in the threads of the server.
+        self.app = self.reader.app
+        self.checker = Checker(self.app)
         #: A search by id may read every message, so only one runs at a time.
         self.search_lock = Lock()
         self._caches: dict[object, Cache[Any]] = {}
