@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from inspect import Parameter, Signature
@@ -35,7 +35,8 @@ class Forwarding(Enum):
     KEEPS = auto()
     #: It calls ``function(session, *args, **kwargs)``, for example.
     CHANGES = auto()
-    #: It has no source, or leaves the call to other code, as in ``retrying(function, *args, **kwargs)``.
+    #: It has no source, or builds new ``args`` without visibly adding or dropping one. Or it hands the function to a
+    #: helper, as in ``retrying(function, *args, **kwargs)``.
     UNKNOWN = auto()
 
 
@@ -113,6 +114,9 @@ def _inspect_task(task: Task) -> Parameters:
 
     *wrappers, (innermost, signature) = layers
     signatures = [layer_signature for _, layer_signature in layers]
+    if type(innermost) is FunctionType:
+        # With its first parameter, which is not ``self`` if a wrapper has kept that for itself.
+        signatures.append(inspect.signature(innermost))
     if any(
         parameter.kind is Parameter.VAR_POSITIONAL for parameter in signature.parameters.values()
     ):
@@ -165,17 +169,54 @@ def _read_forwarding(wrapper: Callable[..., object]) -> Forwarding:
         received.append(f"*{definition.args.vararg.arg}")
 
     nodes = list(ast.walk(definition))
-    assigned = (
-        node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)
-    )
-    if any(f"*{name}" in received for name in assigned):  # As in `args = (session, *args)`.
-        return Forwarding.CHANGES
     calls = [node for node in nodes if isinstance(node, ast.Call)]
     direct = [_list_arguments(call) for call in calls if _is_wrapped(call.func, wrapper)]
     indirect = [passed for call in calls if (passed := _list_passed_on(call, wrapper))]
     if any(passed[: len(received)] != received for passed in direct + indirect):
         return Forwarding.CHANGES
+    if definition.args.vararg and _is_assigned(name := definition.args.vararg.arg, nodes):
+        is_shifted = sum(_count_added(node, name) for node in nodes) != 0
+        return Forwarding.CHANGES if is_shifted else Forwarding.UNKNOWN
     return Forwarding.KEEPS if direct else Forwarding.UNKNOWN
+
+
+def _is_assigned(name: str, nodes: Iterable[ast.AST]) -> bool:
+    """Return whether some code assigns to a variable."""
+    return any(
+        isinstance(node, ast.Name) and node.id == name and isinstance(node.ctx, ast.Store)
+        for node in nodes
+    )
+
+
+def _count_added(node: ast.AST, name: str) -> int:
+    """Return how many items a piece of code visibly adds at the front of the variable *name*, or minus those it takes.
+
+    The pieces of ``args = [load(args[0]), *args[1:]]`` add up to 0.
+    """
+    if not any(isinstance(part, ast.Name) and part.id == name for part in ast.walk(node)):
+        return 0
+    match node:
+        # As in `args[1:]`.
+        case ast.Subscript(slice=ast.Slice(lower=ast.Constant(int(count)), upper=None)):
+            return -count
+        # As in `schema, *rest = args`.
+        case ast.Assign(targets=[ast.Tuple([*taken, ast.Starred()])]):
+            return -len(taken)
+        # As in `args.pop(0)` or `del args[0]`.
+        case ast.Call(ast.Attribute(attr="pop"), [ast.Constant(0)]) | ast.Delete([ast.Subscript()]):
+            return -1
+        # As in `args.insert(0, session)`.
+        case ast.Call(ast.Attribute(ast.Name(owner), "insert")) if owner == name:
+            return 1
+        # As in `args = (session, *args)` or `args = [session] + list(args)`.
+        case ast.Assign(
+            [ast.Name(target)],
+            ast.Tuple([*added, ast.Starred()])
+            | ast.List([*added, ast.Starred()])
+            | ast.BinOp(ast.Tuple(added) | ast.List(added)),
+        ) if target == name:
+            return len(added)
+    return 0
 
 
 def _parse(function: FunctionType) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
