@@ -46,10 +46,12 @@ CHECKPOINT_PROPERTY = "strategies_checkpoint"
 REDELIVERED_AT_FIELD = "redelivered_at_ms"
 #: The header of a job whose tenant headers were copied from an earlier job, and so may be out of date.
 INHERITED_HEADER = "fair_inherited"
-#: The header of a job whose tenant or group could not be determined, and of the jobs that would inherit it.
+#: The header of a job whose tenant or group is unknown because of an error, and of the jobs that would inherit it. Its
+#: random value stands for that tenant in the keys of unique jobs.
 UNRESOLVED_HEADER = "fair_unresolved"
-#: Its value, in place of True, if the name may be one of the job's own positional arguments.
-IN_ARGUMENTS = "in arguments"
+#: The header of a job whose tenant or group may be one of its positional arguments. No job inherits it. Its value
+#: stands for the parent's tenant in the job's unique key.
+IN_DOUBT_HEADER = "fair_in_doubt"
 #: The message property that counts how often operators have retried a job.
 OPERATOR_RETRIES_PROPERTY = "operator_retries"
 #: The message property with the number of processes that have died with a job.

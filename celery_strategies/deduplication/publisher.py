@@ -22,7 +22,7 @@ from kombu.utils.json import dumps
 
 from celery_strategies.broker.constants import (
     DUE_AT_PROPERTY,
-    IN_ARGUMENTS,
+    IN_DOUBT_HEADER,
     SENT_AT_PROPERTY,
     UNIQUE_FIELD,
     UNRESOLVED_HEADER,
@@ -222,14 +222,15 @@ class _Publisher:
     def _identify_tenant(self, headers: Mapping[str, object]) -> list[str | None]:
         """Return the part of the key that depends on the tenant and the group.
 
-        If either is unknown, no other call has the same. One tenant could otherwise get another's result.
+        The calls of two tenants must never have the same one. One tenant would get the other's result.
         """
         names = _get_tenant_headers(self._app)
-        unresolved = headers.get(UNRESOLVED_HEADER)
-        # The default key has all arguments, and so also the one that names the tenant.
-        is_in_key = unresolved == IN_ARGUMENTS and self._declaration.key is None
-        if names is None or (unresolved and not is_in_key):
+        is_in_doubt = IN_DOUBT_HEADER in headers
+        # The default key has all arguments, and so also the one that names the tenant. Another key may lack that.
+        if names is None or (is_in_doubt and self._declaration.key):
             return [self._token]
+        if is_in_doubt or UNRESOLVED_HEADER in headers:
+            return [str(headers.get(name)) for name in (*names, UNRESOLVED_HEADER, IN_DOUBT_HEADER)]
         tenant, group = (
             None if headers.get(name) is None else str(headers[name]) for name in names
         )

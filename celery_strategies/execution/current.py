@@ -9,7 +9,7 @@ from typing import Protocol, TypeVar
 from celery.utils.threads import get_ident
 
 from celery_strategies.broker.models import Reservation
-from celery_strategies.publishing.blocks import HiddenBlocks
+from celery_strategies.publishing.parents import JobScope, Parent
 
 T = TypeVar("T")
 
@@ -29,13 +29,13 @@ current_delivery: ContextVar[CurrentDelivery | None] = ContextVar("current_deliv
 running_deliveries: dict[object, CurrentDelivery] = {}
 
 
-def call_as_current(delivery: CurrentDelivery, function: Callable[[], T]) -> T:
-    """Call a function with a job as the current one."""
+def call_as_current(delivery: CurrentDelivery, job: Parent, function: Callable[[], T]) -> T:
+    """Call a function with a delivery as the current one, and its job as the parent of what the function publishes."""
     ident = get_ident()
     token = current_delivery.set(delivery)
     running_deliveries[ident] = delivery
     try:
-        with HiddenBlocks():
+        with JobScope(job):
             return function()
     finally:
         del running_deliveries[ident]

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any, NamedTuple
 
-from celery_strategies.upstream.app import task_stack
+from celery_strategies.upstream.app import find_running_request
 
 
 class _Entry(NamedTuple):
@@ -129,12 +129,9 @@ class HiddenBlocks:
 
 
 def _get_running_job() -> object:
-    """Return the request of the innermost running job, or None. A task that is called directly is not a job."""
-    for task in reversed(task_stack.stack):
-        for request in reversed(task.request_stack.stack):
-            if not request.called_directly:
-                return request
-    return None
+    """Return the request of the job that runs in the caller's thread, or None."""
+    running = find_running_request()
+    return running[1] if running else None
 
 
 def _get_django_connections() -> list[Any]:

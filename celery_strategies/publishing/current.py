@@ -11,20 +11,15 @@ from celery import Celery
 
 from celery_strategies.broker.constants import UNRESOLVED_HEADER
 from celery_strategies.publishing.blocks import TenantBlock, get_block_value
-from celery_strategies.publishing.tenant import (
-    HeaderSpec,
-    NoTenant,
-    get_parent_headers,
-    get_tenant_spec,
-    parse_tenant_name,
-)
+from celery_strategies.publishing.parents import find_parent
+from celery_strategies.publishing.tenant import NoTenant, parse_tenant_name
 from celery_strategies.settings import read_settings
-from celery_strategies.upstream.app import task_stack
 
 #: What a tenant function may return.
 TenantValue: TypeAlias = str | int | UUID | tuple[object, ...] | NoTenant | None
 
-_specs: WeakKeyDictionary[Celery, HeaderSpec] = WeakKeyDictionary()
+#: Each app's ``strategies_fair_key_header``.
+_tenant_headers: WeakKeyDictionary[Celery, str] = WeakKeyDictionary()
 
 
 def tenant(value: TenantValue, /) -> AbstractContextManager[None]:
@@ -59,6 +54,9 @@ def tenant(value: TenantValue, /) -> AbstractContextManager[None]:
 def current_tenant() -> str | None:
     """Return the tenant of the enclosing `tenant()` block or request, or else that of the running job.
 
+    A thread or a coroutine with a copy of the job's context, as from `asyncio.to_thread` or `sync_to_async`, has the
+    job's tenant until the job ends.
+
     Returns:
         The name, as a string even if it was given as an integer or a UUID. None if there is no tenant, or if the
         producer could not determine it.
@@ -76,13 +74,10 @@ def current_tenant() -> str | None:
     value, _ = get_block_value()
     if value is not None:
         return parse_tenant_name(value)
-    if task_stack.top is None:
+    parent = find_parent()
+    # A job with this header is queued under its parent's tenant, but may have been meant for another.
+    if parent is None or parent.headers.get(UNRESOLVED_HEADER):
         return None
-    app = task_stack.top.app
-    if app not in _specs:
-        _specs[app] = get_tenant_spec(read_settings(app.conf)[0])
-    headers = get_parent_headers(_specs[app])
-    # Such a job is queued under its parent's tenant, but may have been meant for another.
-    if headers.get(UNRESOLVED_HEADER):
-        return None
-    return parse_tenant_name(headers.get(_specs[app].name_header))
+    if parent.app not in _tenant_headers:
+        _tenant_headers[parent.app] = read_settings(parent.app.conf)[0].fair_key_header
+    return parse_tenant_name(parent.headers.get(_tenant_headers[parent.app]))

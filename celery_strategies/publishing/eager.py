@@ -13,17 +13,20 @@ from dataclasses import dataclass, field
 from functools import wraps
 from typing import Any
 
-from celery import Task, canvas, uuid
+from celery import Celery, Task, canvas, uuid
 from celery.app.amqp import task_message
+from celery.app.routes import MapRoute, Router
 from celery.exceptions import QueueNotFound
 from kombu.utils.functional import maybe_list
 
 from celery_strategies.publishing.errbacks import PARENT_OPTION
+from celery_strategies.publishing.parents import JobScope, Parent
 from celery_strategies.publishing.sender import StrategiesSender, report_unused_block
 from celery_strategies.publishing.signatures import check_task
 from celery_strategies.publishing.tenant import Headers, get_header_specs
 from celery_strategies.publishing.validation import load_producer_settings
 from celery_strategies.settings import Settings
+from celery_strategies.upstream.app import unwrap_app
 
 
 @dataclass
@@ -84,7 +87,8 @@ def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
     @wraps(apply)
     def apply_with_headers(task: Task, /, *args: object, **options: Any) -> object:
         check_task(task)
-        settings = load_producer_settings(task.app.conf)
+        app = unwrap_app(task.app)
+        settings = load_producer_settings(app.conf)
         current = _current_canvas.get() or _Canvas({})
         if not settings.fair_share:
             report_unused_block(settings, task.name, options)
@@ -92,17 +96,18 @@ def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
             return apply(task, *args, **options)
         options.update(zip(positional, args, strict=False))
         parent = next(iter(current.advance(options.get("group_id")).values()), None)
-        _add_headers(task, settings, options, parent)
+        _add_headers(app, task, settings, options, parent)
         headers = {settings.tenant_header: None, **options["headers"]}
         current.ended[headers[settings.tenant_header]] = headers
-        with _enter(None):  # What the job itself calls is not a step.
+        # What the job itself calls is not a step.
+        with _enter(None), JobScope(Parent(app, options["headers"])):
             return apply(task, **options)
 
     return apply_with_headers
 
 
 def _add_headers(
-    task: Task, settings: Settings, options: dict[str, Any], parent: Headers | None
+    app: Celery, task: Task, settings: Settings, options: dict[str, Any], parent: Headers | None
 ) -> None:
     """Add the headers to the arguments of ``apply``, by describing the call to the sender as a message."""
     args = options.get("args") or ()
@@ -112,9 +117,10 @@ def _add_headers(
         name: options.get(name, getattr(task, name, None))
         for name in ("queue", "exchange", "routing_key", "priority")
     }
-    # Celery itself does not route an eager job, so an unknown queue is no error.
+    # Celery does not route an eager job. So no router of the app is called, and an unknown queue is no error.
+    tables = [route for route in app.amqp.routes if isinstance(route, MapRoute)]
     with suppress(QueueNotFound):
-        routed = task.app.amqp.router.route(dict(routed), task.name, args, kwargs, task)
+        routed = Router(tables, app.amqp.queues, app=app).route(dict(routed), task.name)
     if isinstance(routed.get("queue"), str):
         del routed["queue"]
     routed |= {"headers": options.get("headers"), PARENT_OPTION: parent}
@@ -122,11 +128,9 @@ def _add_headers(
     embed = {key: maybe_list(options.get(name)) for key, name in links.items()}
     fields = {"id": options["task_id"], "retries": options.get("retries")}
     message = task_message(fields, {}, (args, kwargs, embed), None)
-    sender = StrategiesSender(task.app, settings, send=lambda: None)
+    sender = StrategiesSender(app, settings, send=lambda: None)
     sender.prepare(task.name, message, routed)
     options["headers"] = routed["headers"]
     for key, name in links.items():
         if embed[key]:
-            options[name] = [
-                canvas.maybe_signature(signature, task.app) for signature in embed[key]
-            ]
+            options[name] = [canvas.maybe_signature(signature, app) for signature in embed[key]]

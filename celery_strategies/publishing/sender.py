@@ -15,7 +15,7 @@ from celery import Celery, signals
 from kombu import Producer, Queue
 from kombu.utils.functional import maybe_list
 
-from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY, UNRESOLVED_HEADER
+from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY
 from celery_strategies.errors import FairShareError, ImproperlyConfigured, truncate_line
 from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.errbacks import (
@@ -29,6 +29,7 @@ from celery_strategies.publishing.tenant import (
     PARTITION_KEY_PROPERTY,
     OutgoingJob,
     get_header_specs,
+    mark_unresolved,
     resolve_headers,
 )
 from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict
@@ -71,7 +72,7 @@ def report_unused_block(settings: Settings, name: str, options: dict[str, Any]) 
         value, source = get_block_value()
         if value is not None and value is not NO_TENANT:
             # The mark keeps the unique jobs of different tenants apart.
-            options["headers"] = {**(options.get("headers") or {}), UNRESOLVED_HEADER: True}
+            options["headers"] = {**(options.get("headers") or {}), **mark_unresolved()}
             raise FairShareError(
                 f"{source} {truncate_line(repr(value))} for task {name}, but fair share is off. "
                 "Set strategies_fair_share = True"
@@ -195,7 +196,7 @@ class StrategiesSender:
                 later = spec.mark_inherited(resolved) or {spec.name_header: None}
                 add_step_headers(embed, later)
                 message = _add_chord_body_headers(name, message, later)
-            add_errback_headers(embed, spec.mark_inherited(resolved))
+            add_errback_headers(embed, spec.mark_inherited(spec.select_inherited(resolved)))
             if headers.pop(spec.name_header, None) is not None:
                 # The raw values may be invalid, or not serializable. The valid ones are in `resolved`.
                 for header in filter(None, (spec.weight_header, spec.concurrency_header)):

@@ -14,14 +14,14 @@ from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
 from celery_strategies.broker.constants import (
     DEFAULT_PLAN,
-    IN_ARGUMENTS,
+    IN_DOUBT_HEADER,
     INHERITED_HEADER,
     MAX_WEIGHT,
     MIN_WEIGHT,
@@ -31,9 +31,9 @@ from celery_strategies.broker.models.ids import normalize_tenant
 from celery_strategies.errors import FairShareError, truncate_line
 from celery_strategies.publishing.arguments import find_argument
 from celery_strategies.publishing.blocks import get_block_value
+from celery_strategies.publishing.parents import find_parent
 from celery_strategies.publishing.validation import log_unless_strict, report_unknown_argument
 from celery_strategies.settings import Settings, parse_concurrency, validate_name
-from celery_strategies.upstream.app import task_stack
 
 Headers: TypeAlias = dict[str, object]
 #: The message property that keeps jobs together in a queue that is spread over several partitions of a cluster.
@@ -96,7 +96,8 @@ class OutgoingJob:
         id: The task ID.
         args: The positional arguments. Do not modify them.
         kwargs: The keyword arguments. Do not modify them.
-        queue: The queue name, or None if the message is routed by an exchange.
+        queue: The queue name, or None if the message is routed by an exchange. For an eager job, only the dicts in
+            ``task_routes`` apply, since Celery calls no router function for it.
         priority: The message priority, or None if there is none.
         headers: The custom headers passed to ``apply_async``.
         app: The Celery app that publishes the job.
@@ -169,8 +170,7 @@ class HeaderSpec(NamedTuple):
     def select_inherited(self, headers: Mapping[str, object]) -> Headers:
         """Return the entries of a job's ``headers`` that the jobs after it inherit."""
         selected = {} if headers.get(self.name_header) is None else self.select_headers(headers)
-        if headers.get(UNRESOLVED_HEADER):
-            selected[UNRESOLVED_HEADER] = True
+        selected[UNRESOLVED_HEADER] = headers.get(UNRESOLVED_HEADER)
         return {name: value for name, value in selected.items() if value is not None}
 
     def mark_inherited(self, headers: Headers) -> Headers:
@@ -182,8 +182,7 @@ class HeaderSpec(NamedTuple):
 class Resolution(NamedTuple):
     """The tenant or group of a job."""
 
-    #: Empty if the job has no tenant or group. Includes ``UNRESOLVED_HEADER`` if the name could not be determined, for
-    #: this job or for the one from which it inherits.
+    #: Empty if the job has no tenant or group. May include ``UNRESOLVED_HEADER`` or ``IN_DOUBT_HEADER``.
     headers: Headers
     #: Whether a ``tenant()`` block has decided, which then also decides for the later steps of the job's canvas.
     is_from_block: bool = False
@@ -240,7 +239,7 @@ def resolve_headers(
         except Exception as error:
             omitted = "group, so it may run out of order" if spec.kind == "group" else spec.kind
             log_unless_strict(settings, omitted, error)
-            mark = {UNRESOLVED_HEADER: True}
+            mark = mark_unresolved()
     elif spec.name_header in job.headers:
         own = Resolution(spec.select_headers(job.headers))
     if own is not None:
@@ -250,11 +249,17 @@ def resolve_headers(
     inherited = spec.select_inherited(parent) | mark
     if job.unknown_arguments:
         # The job may be another tenant's than its parent, and a cancel of the parent's tenant must not take it.
-        return Resolution({UNRESOLVED_HEADER: True if inherited else IN_ARGUMENTS})
+        parent_name = inherited.get(UNRESOLVED_HEADER) or inherited.get(spec.name_header, "")
+        return Resolution({IN_DOUBT_HEADER: parent_name})
     if spec.concurrency_header in job.headers:
         # The job has a limit of its own, so that limit is not out of date.
         return Resolution(inherited)
     return Resolution(spec.mark_inherited(inherited))
+
+
+def mark_unresolved() -> Headers:
+    """Return the header of a job whose tenant or group is unknown because of an error."""
+    return {UNRESOLVED_HEADER: uuid4().hex}
 
 
 def call_resolver(
@@ -335,7 +340,7 @@ def _build_headers(
             raise describe(error) from None
         # The name is empty. That is probably a mistake, but it must not be a way around the tenants' limit.
         log_unless_strict(settings, "tenant's name", describe(error))
-        return {spec.name_header: normalize_tenant(name), UNRESOLVED_HEADER: True}
+        return {spec.name_header: normalize_tenant(name), **mark_unresolved()}
     # The job keeps its tenant in any case. Otherwise it would escape the tenant's pause.
     if spec.weight_header and weight is not None:
         try:
@@ -434,13 +439,6 @@ def _validate_concurrency(concurrency: object) -> int | str:
 
 
 def get_parent_headers(spec: HeaderSpec) -> Headers:
-    """Return the tenant or group headers of the running job, or an empty dict.
-
-    The whole task stack is searched, because a task that is called directly has no headers.
-    """
-    for task in reversed(task_stack.stack):
-        for request in reversed(task.request_stack.stack):
-            # Custom headers are request attributes in protocol 2, and a nested dict in protocol 1.
-            if headers := spec.select_inherited({**(request.headers or {}), **vars(request)}):
-                return headers
-    return {}
+    """Return the tenant or group headers that the running job passes on, or an empty dict."""
+    parent = find_parent()
+    return spec.select_inherited(parent.headers) if parent else {}

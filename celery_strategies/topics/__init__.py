@@ -14,10 +14,9 @@ from typing import TYPE_CHECKING, Any
 from celery import Celery, Task, bootsteps
 from celery.result import AsyncResult
 
-from celery_strategies.broker.constants import UNRESOLVED_HEADER
 from celery_strategies.errors import invalid_setting
 from celery_strategies.publishing.blocks import get_block_value
-from celery_strategies.publishing.tenant import call_resolver
+from celery_strategies.publishing.tenant import call_resolver, mark_unresolved
 from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict
 from celery_strategies.settings import Settings
 from celery_strategies.topics.store import Subscription, SubscriptionStore
@@ -179,7 +178,7 @@ class EventBus:
             return {} if tenant is None else {settings.fair_key_header: tenant}
         except Exception as error:
             log_unless_strict(settings, "tenant", error)
-            return {UNRESOLVED_HEADER: True}
+            return mark_unresolved()
 
 
 class DeclareSubscriptions(bootsteps.StartStopStep):

@@ -22,6 +22,10 @@ TaskSender: TypeAlias = Callable[..., object]
 
 #: The tasks that are executing in the current thread, outermost first.
 task_stack = _task_stack
+#: In a coroutine, or in a thread that works for one: the contents of Celery's stacks, by their ``ContextStorage``.
+context_stacks: ContextVar[dict[object, list[object]] | None] = ContextVar(
+    "context_stacks", default=None
+)
 #: The attributes in which a task may have a result backend of its own. The option ``backend`` hides Celery's property.
 TASK_BACKEND_ATTRIBUTES = ("backend", "_backend")
 

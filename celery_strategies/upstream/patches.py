@@ -8,7 +8,8 @@ Registered through extension points:
 * on import: the pool alias, the URL schemes and a ``worker_init`` receiver (:func:`install`);
 * in ``celery worker``, for an app that uses the package: five options (:func:`add_worker_options`);
 * in our workers, receivers of ``task_failure`` and ``worker_shutting_down``; in a stock worker with unique tasks or
-  tenants, receivers of ``task_received``; in one with priority levels, a bootstep.
+  tenants, receivers of ``task_received``, ``task_prerun`` and ``task_postrun``; in one with priority levels, a
+  bootstep.
 
 Overridden on single objects, which other apps do not see:
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Literal
 
 from billiard import common
@@ -17,7 +16,7 @@ from kombu import serialization
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.upstream import patches
-from celery_strategies.upstream.app import task_stack
+from celery_strategies.upstream.app import context_stacks, task_stack
 from celery_strategies.utils import override_item
 
 if TYPE_CHECKING:  # Task modules import this one: see worker/selection.py.
@@ -124,12 +123,6 @@ def wrap_clients(backend: Any, wrap: Callable[[Any], Any]) -> bool:
     return True
 
 
-#: In a coroutine, or in a thread that works for one: the contents of Celery's stacks, by their storage.
-_context_stacks: ContextVar[dict[ContextStorage, list[object]] | None] = ContextVar(
-    "context_stacks", default=None
-)
-
-
 class ContextStorage:
     """The storage of Celery's stack of tasks, or of a task's stack of requests, which may follow the context.
 
@@ -142,7 +135,7 @@ class ContextStorage:
     @property
     def stack(self) -> list[object]:
         """The caller's stack. Raise AttributeError if it has none, as Celery's storage does."""
-        stacks = _context_stacks.get()
+        stacks = context_stacks.get()
         if stacks is None:
             return self._thread_local.stack
         if self not in stacks:
@@ -151,13 +144,13 @@ class ContextStorage:
 
     @stack.setter
     def stack(self, stack: list[object]) -> None:
-        if (stacks := _context_stacks.get()) is None:
+        if (stacks := context_stacks.get()) is None:
             self._thread_local.stack = stack
         else:
             stacks[self] = stack
 
     def __release_local__(self) -> None:
-        if (stacks := _context_stacks.get()) is None:
+        if (stacks := context_stacks.get()) is None:
             self._thread_local.__release_local__()
         else:
             stacks.pop(self, None)
@@ -174,21 +167,16 @@ def install_context_storage(task: Task) -> None:
 @contextmanager
 def copy_stacks_to_context() -> Iterator[None]:
     """Make every context that is copied inside the block keep the current task and request, in any thread."""
-    stacks = {
+    stacks: dict[object, list[object]] = {
         storage: list(stack.stack)
         for stack in (task_stack, *(task.request_stack for task in task_stack.stack))
         if isinstance(storage := vars(stack).get("_local"), ContextStorage) and stack.stack
     }
-    token = _context_stacks.set(stacks)
+    token = context_stacks.set(stacks)
     try:
         yield
     finally:
-        _context_stacks.reset(token)
-
-
-def has_context_stacks() -> bool:
-    """Return whether the caller's context comes from a :func:`copy_stacks_to_context` block."""
-    return _context_stacks.get() is not None
+        context_stacks.reset(token)
 
 
 def is_terminating() -> bool:

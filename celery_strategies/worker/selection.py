@@ -15,6 +15,8 @@ from celery.worker import WorkController
 
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.features import get_features, get_queue_ranks
+from celery_strategies.publishing.parents import add_scopes_to_stock_worker
+from celery_strategies.publishing.tenant import get_header_specs
 from celery_strategies.settings import POOLS, Settings, load_settings
 from celery_strategies.settings.models import DEFAULT_PARTITION
 from celery_strategies.upstream.app import consume_priorities
@@ -68,6 +70,8 @@ def _configure_stock_worker(worker: WorkController, settings: Settings) -> None:
         raise invalid_setting("--health-socket", path, "needs `celery worker -P strategies`")
     if settings != Settings() and _count_levels(worker.app, settings):
         worker.app.steps["consumer"].add(PriorityLevelsStep)
+    if get_header_specs(settings):
+        add_scopes_to_stock_worker()
     if settings.fair_share:
         signals.task_received.connect(Recorder(worker.app, settings).watch, weak=False)
     for feature in get_features():

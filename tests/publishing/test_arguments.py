@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import runpy
 from contextlib import contextmanager, nullcontext
 from contextvars import copy_context
 from functools import lru_cache, partial, wraps
@@ -186,6 +187,49 @@ def test_only_equal_calls_of_such_a_task_are_duplicates(shifted):
     assert len(set(ids)) == 4
 
 
+def test_such_calls_are_duplicates_only_among_the_jobs_of_one_tenant(app, shifted):
+    @app.task(shared=False)
+    def refer(customer):
+        return shifted.delay(1, 12).id
+
+    first, second, other = (refer.apply([customer]).get() for customer in ("acme", "acme", "bolt"))
+    assert first == second != other
+
+
+def test_the_jobs_that_such_a_job_publishes_are_not_in_doubt(app, broker, shifted):
+    @app.task(shared=False)
+    @unique(key=lambda: "all")
+    def tidy(): ...
+
+    @app.task(shared=False, base=SessionTask, typing=False)
+    def refer(session, customer):
+        return tidy.delay().id
+
+    @app.task(shared=False)
+    def start(customer):
+        return refer.apply([1]).result
+
+    assert start.apply(["acme"]).get() == refer.apply([1]).get() == tidy.delay().id
+    shifted.apply_async([1], link_error=tidy.si())
+    [errback] = broker.get_messages()[-1].embed["errbacks"]
+    assert "headers" not in errback["options"]
+
+
+def test_after_an_error_of_the_tenant_function_only_one_jobs_calls_are_duplicates(app):
+    app.conf.strategies_fair_share = lambda job: job.kwargs["customer"] if job.args else None
+
+    @app.task(shared=False)
+    @unique
+    def tidy(): ...
+
+    @app.task(shared=False)
+    def refer(customer):
+        return tidy.delay().id, tidy.delay().id
+
+    (first, second), (other, _) = (refer.apply([customer]).get() for customer in ("acme", "bolt"))
+    assert first == second != other
+
+
 def test_a_key_of_its_own_does_not_join_the_jobs_of_unknown_tenants(app):
     @app.task(shared=False)
     @unique(key=lambda *_: "report")
@@ -205,6 +249,82 @@ def test_a_wrapper_that_takes_an_argument_names_only_that(app, read_tenants, nam
 
     send.delay("eu", 1)
     assert read_tenants() == [tenant]
+
+
+def create_base(tmp_path, statement):
+    """Return a task class whose ``__call__`` begins with a statement. The class has a source file."""
+    path = tmp_path / "base.py"
+    path.write_text(
+        "from celery import Task\n"
+        "class Base(Task):\n"
+        "    def __call__(self, *args, **kwargs):\n"
+        f"        {statement}\n"
+        "        return super().__call__(*args, **kwargs)\n"
+    )
+    return runpy.run_path(str(path))["Base"]
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "args = list(args); args[0] = load(args[0])",
+        "args = [load(argument) for argument in args]",
+        "args = [load(args[0]), *args[1:]]",
+        "args = (load(args[0]),) + args[1:]",
+        "first, *rest = args; args = (load(first), *rest)",
+        "args = list(args); args.insert(0, load(args.pop(0)))",
+        "args, kwargs = load_all(args, kwargs)",
+    ],
+)
+def test_a_wrapper_that_converts_arguments_keeps_the_tenant(
+    app, read_tenants, tmp_path, caplog, statement
+):
+    @app.task(shared=False, base=create_base(tmp_path, statement))
+    def first(customer, copy=False): ...
+
+    @app.task(shared=False, base=create_base(tmp_path, statement))
+    def second(invoice, customer): ...
+
+    first.delay(1)
+    second.delay(9, 2)
+    assert (read_tenants(), caplog.messages) == (["1", "2"], [])
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "args = args[1:]",
+        "schema, args = args[0], tuple(args)[1:]",
+        "schema, *args = args",
+        "rest = args[1:]; args = rest",
+        "args = list(args); schema = args.pop(0)",
+        "args = list(args); del args[0]",
+        "args = [load(args[1]), *args[2:]]",
+        "args = (load(), *args)",
+        "args = [load()] + list(args)",
+        "args = list(args); args.insert(0, load())",
+        "args = list(args); return self.run(load(), *args, **kwargs)",
+    ],
+)
+def test_a_wrapper_that_visibly_drops_or_adds_an_argument_gives_no_tenant(
+    app, read_tenants, tmp_path, caplog, statement
+):
+    @app.task(shared=False, base=create_base(tmp_path, statement))
+    def send(customer, invoice=None): ...
+
+    send.delay(1, 2)
+    assert read_tenants() == [None]
+    assert "Pass customer by keyword" in caplog.text
+
+
+def test_a_wrapper_that_keeps_the_bound_task_for_itself_gets_the_warning(app, read_tenants, caplog):
+    @app.task(shared=False, bind=True, typing=False)
+    @in_schema
+    def send(customer): ...
+
+    send.delay(1)
+    assert read_tenants() == [None]
+    assert "Pass customer by keyword" in caplog.text
 
 
 def test_a_wrapper_without_source_is_trusted_where_it_cannot_have_moved_the_argument(

@@ -8,6 +8,7 @@ import pytest
 from celery import Celery, chord, group
 
 from celery_strategies import (
+    NO_TENANT,
     FairShareError,
     ImproperlyConfigured,
     checkpointed,
@@ -57,6 +58,23 @@ def test_the_tenant_function_sees_the_routed_job(app, work):
     app.conf.strategies_fair_share = lambda job: f"{job.id} {job.queue} {job.priority}"
     assert work.apply_async(task_id="a", priority=3).get() == {"fair_key": "a reports 3"}
     assert work.apply(task_id="b", queue="other").get() == {"fair_key": "b other None"}
+
+
+def test_a_router_function_is_not_called(app, work):
+    calls = []
+    app.conf.task_routes = [lambda *_, **__: calls.append(1), {"work": {"queue": "reports"}}]
+    app.conf.strategies_fair_share = lambda job: job.queue
+    assert (work.delay().get(), calls) == ({"fair_key": "reports"}, [])
+
+
+def test_a_job_without_a_tenant_does_not_see_that_of_the_job_around_it(app, work, seen):
+    @app.task(shared=False)
+    def outer(org):
+        with tenant(NO_TENANT):
+            work.delay(then="publish")
+
+    outer.delay("acme")
+    assert seen == [None, None]
 
 
 def test_an_unknown_queue_is_no_error(app, work):

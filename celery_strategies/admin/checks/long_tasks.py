@@ -120,8 +120,8 @@ def _check_period(
     for name in usage.tasks.keys() & app.tasks.keys():
         if has_limits(app.tasks[name], settings.limits):
             short.pop(name, None)  # It may have waited for its limit.
-        if get_task_queue(app.tasks[name]) in harmless:
-            long.pop(name, None)  # It has been moved since.
+        if harmless and name in long and get_task_queue(app.tasks[name]) in harmless:
+            del long[name]  # It has been moved since.
     of_long = Stats.add_up(long.values())
     other_starts = max(0, usage.total.starts - Stats.add_up(short.values()).attempts)
     slots = sum(worker.slots for worker in queue.consumers)

@@ -1,0 +1,79 @@
+"""Find the running job, which is the parent of the jobs that the caller publishes.
+
+Celery knows the running job only in the thread that runs it. This module also keeps the job in a context variable, so
+that ``asyncio.to_thread`` and ``sync_to_async`` pass it on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextvars import ContextVar
+from typing import NamedTuple
+
+from celery import Celery, Task, signals
+
+from celery_strategies.publishing.blocks import HiddenBlocks
+from celery_strategies.upstream.app import find_running_request, has_context_stacks, unwrap_app
+
+
+class Parent(NamedTuple):
+    """A running job."""
+
+    app: Celery
+    headers: Mapping[str, object]
+
+
+_scope: ContextVar[JobScope | None] = ContextVar("job_scope", default=None)
+
+
+class JobScope(HiddenBlocks):
+    """A context manager in which a job runs. It also hides the ``tenant()`` blocks of the code around the job.
+
+    A thread or a coroutine may keep a copy of the context and go on to work for other jobs. So the end of the scope
+    takes the job away from all copies.
+
+    Args:
+        job: None for code that belongs to no job, although a job has started it.
+    """
+
+    def __init__(self, job: Parent | None) -> None:
+        self.job = job
+
+    def __enter__(self) -> None:
+        super().__enter__()
+        self._scope_token = _scope.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        self.job = None
+        _scope.reset(self._scope_token)
+        super().__exit__()
+
+
+def find_parent() -> Parent | None:
+    """Return the innermost running job, or None. A task that is called directly is not a job."""
+    # The thread's own job comes first. It may run code in an older context, such as that of a shared asyncio.Runner.
+    if not has_context_stacks() and (running := find_running_request()):
+        return _describe(*running)
+    scope = _scope.get()
+    return scope.job if scope else None
+
+
+def _describe(task: Task, request: object) -> Parent:
+    """Return the job of a request. Custom headers are its attributes in protocol 2, and a nested dict in protocol 1."""
+    fields = vars(request)
+    return Parent(unwrap_app(task.app), {**(fields.get("headers") or {}), **fields})
+
+
+def add_scopes_to_stock_worker() -> None:
+    """Run each job of a stock worker in a scope, so that an app finds the same tenants before and after its switch."""
+    signals.task_prerun.connect(_enter_scope)
+    signals.task_postrun.connect(_exit_scope)
+
+
+def _enter_scope(task: Task, **_: object) -> None:
+    JobScope(_describe(task, task.request)).__enter__()
+
+
+def _exit_scope(**_: object) -> None:
+    if scope := _scope.get():
+        scope.__exit__()
