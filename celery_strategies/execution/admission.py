@@ -82,6 +82,22 @@ def admit(delivery: TaskDelivery, call: Call, gates: Iterable[Gate]) -> Outcome 
     return None
 
 
+def schedule_undecoded(delivery: TaskDelivery) -> Scheduled | None:
+    """Return the outcome of a job whose headers show that it must wait for its ETA.
+
+    Decoding the body runs the app's code. That is left to the slot which gets the job when it is due.
+    """
+    message = delivery.message
+    headers = message.headers
+    if not (headers.get("eta") and "task" in headers):
+        return None
+    if message.content_type not in (message.accept or ()):
+        return None  # A producer with the wrong serializer should be noticed now.
+    gates = (discard_if_expired_or_revoked, wait_for_eta)
+    outcome = admit(delivery, Call(headers["task"], headers), gates)
+    return outcome if isinstance(outcome, Scheduled) else None
+
+
 def discard_if_expired_or_revoked(delivery: TaskDelivery, call: Call) -> Outcome | None:
     """Stop a job that Celery will discard, so that it waits for nothing. Celery itself checks revoked stamps."""
     task_id = call.fields.get("id")

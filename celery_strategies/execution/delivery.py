@@ -10,8 +10,8 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cached_property, partial
-from typing import NamedTuple, TypeAlias
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias
 
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
@@ -61,7 +61,6 @@ from celery_strategies.execution.current import (
 from celery_strategies.execution.failures import (
     EMBEDDED_FIELDS,
     capture_exception,
-    decode_again,
     describe_failure,
     drop_tracebacks,
     find_task_names,
@@ -118,6 +117,9 @@ class TaskDelivery(Delivery):
     resumes = False
     #: The ``expires`` of such a job, which its request does not have.
     expires: str | None = None
+    #: The tasks of the job's next steps, callbacks and errbacks.
+    later_tasks: Collection[str] = ()
+    _should_keep_failed = True
 
     # Set while the job runs
 
@@ -182,12 +184,18 @@ class TaskDelivery(Delivery):
         """Whether the task has settled a cost that Redis has not confirmed."""
         return bool(self.limits and self.real_costs) and self.real_costs != self.sent_costs
 
-    @cached_property
-    def later_tasks(self) -> set[str]:
-        """The tasks of the job's next steps, callbacks and errbacks."""
-        body = decode_again(self.message)
-        embed = (body if isinstance(body, dict) else body[2]) or {}
-        return set(find_task_names([embed.get(name) for name in EMBEDDED_FIELDS]))
+    def read_body(self, *, has_private_tasks: bool) -> None:
+        """Note what is needed of the body after the run. Call this before the run.
+
+        The task and Celery's tracer may change the decoded body. Decoding it again would run the app's code, which
+        can fail by then: for example, the job may have deleted a row that the decoder reads.
+        """
+        body: Any = self.message.payload
+        embed = body if isinstance(body, dict) else body[2]
+        if isinstance(embed, dict) and any(steps := list(map(embed.get, EMBEDDED_FIELDS))):
+            self.later_tasks = set(find_task_names(steps))
+        if has_private_tasks:
+            self._should_keep_failed = should_keep_failed(self.request.task, self.message)
 
     # Running the job
 
@@ -437,7 +445,7 @@ class TaskDelivery(Delivery):
         # Task.retry() raises such a Reject if it cannot publish, on which Celery drops the message.
         reason = vars(error).get("reason") if isinstance(error, Reject) else None
         if isinstance(reason, Exception) and (
-            not upstream.REPORTS_REJECT or should_keep_failed(request.task, self.message)
+            not upstream.REPORTS_REJECT or self._should_keep_failed
         ):
             text = truncate_line(repr(reason))
             traceback = describe_failure(result.value).traceback
@@ -489,8 +497,7 @@ class TaskDelivery(Delivery):
             self.count_as("retried", self.request.type)
         elif self.is_acked:
             self.count_as("failed", self.request.type)
-            with_arguments = should_keep_failed(self.request.task, self.message)
-            self.settle(Failed(describe_failure(info, self.raised), with_arguments))
+            self.settle(Failed(describe_failure(info, self.raised), self._should_keep_failed))
 
     def get_error_outcome(self, error: Exception) -> Outcome:
         """Return the outcome after Celery's own code, or the result backend, has raised."""

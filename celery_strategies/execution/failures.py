@@ -18,7 +18,7 @@ from celery.utils.log import get_logger
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.utils.time import maybe_iso8601
 from celery.worker.request import Request
-from kombu.serialization import loads, prepare_accept_content
+from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 from kombu.utils.encoding import safe_repr, safe_str
 
@@ -157,29 +157,27 @@ def should_keep_failed(task: Task, message: Message) -> bool:
 
     It is not if its task has ``keep_failed=False``, or if its verified *message* has a signature of such a task.
     A later step of a chain is one example: its arguments are in the message of each step before it.
+
+    Call this before the job runs, or with another copy of its message. A run may change the decoded body.
     """
     opted_out = get_private_tasks(task.app)
     if not opted_out or task.name in opted_out:
         return not opted_out
-    return opted_out.isdisjoint(find_task_names(decode_again(message)))
+    return opted_out.isdisjoint(find_task_names(message.payload))
 
 
-def decode_again(message: Any) -> Any:
-    """Return a message's body as it was sent. Older versions of Celery remove the next step from ``payload``."""
-    return loads(message.body, message.content_type, message.content_encoding, message.accept)
-
-
-def find_task_names(payload: object) -> Iterator[str]:
+def find_task_names(payload: Any) -> Iterator[str]:
     """Yield the task of each signature in a message's body, however deeply it is nested."""
     pending = [payload]
     seen = set()
     while pending:
         value = pending.pop()
-        if isinstance(value, (dict, list, tuple)) and id(value) not in seen:
+        # Not isinstance(), which would evaluate a lazy object, and so run the app's code.
+        if issubclass(type(value), (dict, list, tuple)) and id(value) not in seen:
             seen.add(id(value))  # A pickled body may contain itself.
             pending.extend(value.values() if isinstance(value, dict) else value)
-            if isinstance(value, dict) and isinstance(name := value.get("task"), str):
-                yield name
+            if isinstance(value, dict) and issubclass(type(value.get("task")), str):
+                yield value["task"]
 
 
 def report_failure(

@@ -28,7 +28,13 @@ class RunHooks:
         """Run before the job's outcome is written."""
 
     def get_properties(self) -> dict[str, object]:
-        """Return the message properties that the job keeps through a back-off, or a retry with the same arguments."""
+        """Return the message properties that the job keeps through a back-off."""
+        return {}
+
+    def get_retry_properties(
+        self, args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> dict[str, object]:
+        """Return the message properties that the job passes on to a retry with these arguments."""
         return {}
 
     def has_progressed(self) -> bool:

@@ -17,8 +17,7 @@ from celery_strategies.broker.models import EarlierRuns, RunOutcome, with_sequen
 from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
-from celery_strategies.execution.failures import decode_again, describe_retry
-from celery_strategies.execution.requests import get_arguments
+from celery_strategies.execution.failures import describe_retry
 from celery_strategies.execution.states import Progress
 from celery_strategies.execution.tasks import get_retry_cause, is_replacing
 from celery_strategies.execution.writes import repeat_backend_writes, repeat_publish
@@ -98,15 +97,11 @@ def _annotate_retry(delivery: TaskDelivery, name: str, options: dict[str, Any]) 
     )
 
 
-def _has_same_arguments(
-    delivery: TaskDelivery, args: Any = (), kwargs: Any = None, *_: object, **__: object
-) -> bool:
-    """Return whether a retry has the arguments in its job's message. The task may have changed its own copy."""
-    own_args, own_kwargs = get_arguments(decode_again(delivery.message))
-    try:
-        return (list(args or ()), kwargs or {}) == (list(own_args), own_kwargs)
-    except (TypeError, ValueError):  # The comparison of arrays, for example, has no truth value.
-        return False
+def _select_arguments(
+    args: Any = (), kwargs: Any = None, *_: object, **__: object
+) -> tuple[Any, Any]:
+    """Return the task's arguments among those of ``send_task``."""
+    return args or (), kwargs or {}
 
 
 def _get_first_sent_at(delivery: TaskDelivery) -> dict[str, object]:
@@ -159,10 +154,10 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
                 return None
             return send_task(name, *args, **{**options, **inherited})
         options = _annotate_retry(delivery, name, options)
-        # A position in one list means nothing in another.
-        properties = delivery.hooks.get_properties() if name == delivery.request.type else {}
-        if properties and _has_same_arguments(delivery, *args, **options):
-            options.update(properties)
+        if name == delivery.request.type:
+            options.update(
+                delivery.hooks.get_retry_properties(*_select_arguments(*args, **options))
+            )
         publish = partial(delivery.publish_retry, partial(send_task, name, *args, **options))
         if defer_retry(publish):
             return None  # Task.retry() ignores the result.

@@ -5,6 +5,7 @@ The main process builds such a request on demand: for remote control, a time lim
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -79,6 +80,20 @@ def to_protocol_2(message: Message) -> tuple[Any, Any, bool, bool]:
     return message.body, message.headers, False, True
 
 
+def _decode_leniently(message: Message) -> None:
+    """Decode a body. If the app's decoder raises, decode it as plain JSON, which leaves the app's own types encoded.
+
+    A decoder may read a row that the running job has deleted. Its errbacks are still published with the right values.
+    """
+    try:
+        message.decode()
+    except DecodeError as error:
+        try:
+            upstream.set_payload(message, json.loads(message.body or ""))
+        except ValueError:
+            raise error from None
+
+
 class DetachedJob:
     """A Celery request outside any slot. The request's ack or reject is recorded here and not sent to Redis."""
 
@@ -89,13 +104,19 @@ class DetachedJob:
         envelope: Envelope,
         event_dispatcher: EventDispatcher | None = None,
     ) -> None:
-        """Build the request from the envelope, without running it. Raise KeyError for an unknown task."""
+        """Build the request from the envelope, without running it.
+
+        Raises:
+            KeyError: The task is unknown.
+            DecodeError: The body cannot be decoded, and is not JSON either.
+        """
         #: Whether Celery has rejected the message and asked for its redelivery.
         self.should_requeue = False
         #: Why Celery has recorded the job as failed, if it has.
         self.failure: ExceptionDetails | None = None
         message = build_message(envelope, self)
         message.accept = prepare_accept_content(app.conf.accept_content)
+        _decode_leniently(message)
         body, headers, decoded, utc = to_protocol_2(message)
         task = app.tasks[headers["task"]]
         self.request: Request = symbol_by_name(task.Request)(

@@ -60,10 +60,12 @@ from celery_strategies.execution.admission import (
     Call,
     LimitFunction,
     admit,
+    schedule_undecoded,
 )
 from celery_strategies.execution.cancellation import report_job
 from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, held_delivery
 from celery_strategies.execution.events import SlotEventDispatcher
+from celery_strategies.execution.failures import get_private_tasks
 from celery_strategies.execution.forks import reset_signals_in_forks
 from celery_strategies.execution.requests import clear_expiry, get_task_fields, verify_body
 from celery_strategies.execution.states import TraceResult
@@ -229,6 +231,7 @@ class TaskRunner(Consumer):
         with self._rebuild_lock:
             # The registry is copied, because pool_restart may be importing tasks in another thread.
             tasks = self.app.tasks.copy()
+            self._has_private_tasks = bool(get_private_tasks(self.app))
             self.strategies = {name: self._build_handler(task) for name, task in tasks.items()}
             self.handle_message = self.create_task_handler()
 
@@ -254,8 +257,11 @@ class TaskRunner(Consumer):
         *rest: object,
     ) -> None:
         """Pass a job to Celery's strategy if its body is verified and it passes all gates. Otherwise settle it."""
-        verify_body(message)
         delivery = get_task_delivery(message)
+        if schedule := schedule_undecoded(delivery):
+            delivery.settle(schedule)
+            return
+        verify_body(message)
         fields = get_task_fields(message)
         if self._required_header:
             self._check_producer(message.headers, fields)
@@ -419,6 +425,7 @@ class TaskRunner(Consumer):
             content_type = None
         delivery = get_task_delivery(message)
         delivery.request = request
+        delivery.read_body(has_private_tasks=self._has_private_tasks)
         if delivery.expires:
             cast("dict[str, object]", fields)["expires"] = delivery.expires
         limits = self.time_limits

@@ -12,6 +12,7 @@ from base64 import b64encode
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import copy_context
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -101,6 +102,11 @@ class JobCheckpointer(Checkpointer, RunHooks):
         )
         # A reference cycle would keep a large message in memory.
         self._delivery: TaskDelivery = weakref.proxy(delivery)
+        #: The arguments in the job's message, or None if they cannot be copied. The task may change the originals.
+        self._sent_arguments: object = None
+        with suppress(Exception):
+            arguments = list(request.args), request.kwargs
+            self._sent_arguments = deepcopy(arguments) if self.is_resumable else arguments
         self._stores = delivery.blocking_stores
         self._timeout = get_checkpoint_timeout(request.task)
         self._time_slice = get_time_slice(request.task, delivery.context.settings)
@@ -375,6 +381,15 @@ class JobCheckpointer(Checkpointer, RunHooks):
 
     def get_properties(self) -> dict[str, object]:
         return self._get_latest().as_properties()
+
+    def get_retry_properties(
+        self, args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> dict[str, object]:
+        """Return the checkpoint only for the job's own arguments. A position in one list means nothing in another."""
+        with suppress(Exception):  # The comparison of arrays, for example, has no truth value.
+            if (list(args), kwargs) == self._sent_arguments:
+                return self.get_properties()
+        return {}
 
     def has_progressed(self) -> bool:
         """Return False also for a run that has started over."""

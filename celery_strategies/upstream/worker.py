@@ -55,6 +55,11 @@ def select_serializer(task: Task, message: Message) -> str:
     return _serializers.type_to_name.get(message.content_type, "json")
 
 
+def set_payload(message: Message, payload: object) -> None:
+    """Make a message take a value for its decoded body."""
+    message._decoded_cache = payload  # type: ignore[attr-defined]
+
+
 def get_unsigned_serializer(name: str) -> str:
     """Return the serializer whose output Celery's ``auth`` signs, if that is the given one, or else the given one."""
     signer = getattr(_serializers._encoders[name].encoder, "__self__", None)

@@ -59,6 +59,8 @@ class Child:
         #: The main process's request for the job ``job_id``.
         self.job: DetachedJob | None = None
         self.job_id = 0
+        #: The last job for which no request could be built.
+        self.unreadable_job_id: int | None = None
         #: The last signal that was sent to end a job, by job.
         self.sent_signal: dict[int, int] = {}
         #: The hard time limit that the child's last job has exceeded, in seconds.

@@ -191,10 +191,22 @@ class ProcessPool(SlotPool[Child]):
         child.job.request.eventer = self.event_dispatcher
         return child.job
 
+    def _get_readable_job(self, child: Child) -> DetachedJob | None:
+        """Return the job that a child is running, unless the app's code raises while its request is built."""
+        job_id = child.state.job
+        if job_id == child.unreadable_job_id:
+            return None
+        try:
+            return self.get_running_job(child)
+        except Exception:  # Remote control must go on working for the other jobs.
+            child.unreadable_job_id = job_id
+            logger.exception("Remote control cannot see the job of %s", child.process.name)
+            return None
+
     def sync_worker_state(self) -> None:
         """Copy the children's running jobs and counters to ``celery.worker.state``."""
         super().sync_worker_state()
-        jobs = filter(None, map(self.get_running_job, list(self.slots.values())))
+        jobs = filter(None, map(self._get_readable_job, list(self.slots.values())))
         running = [job.request for job in jobs]
         # Celery forgets a terminated job's id, so that a second revoke cannot interrupt the job's cleanup.
         active = {
