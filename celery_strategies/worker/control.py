@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from copy import deepcopy
@@ -21,15 +20,14 @@ from kombu import Queue
 from celery_strategies.broker.connect import get_cluster_transport
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, ResponseError
 from celery_strategies.broker.constants import TERMINATE_COMMAND
-from celery_strategies.broker.models import Envelope, LimitId
+from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.models.ids import Target, normalize_tenant
 from celery_strategies.broker.operations import audit
-from celery_strategies.broker.operations.queries import count_scheduled, get_pause_end
+from celery_strategies.broker.operations.queries import get_pause_end
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.execution.cancellation import end_later_steps
-from celery_strategies.execution.requests import DetachedJob
 from celery_strategies.ipc.control_log import (
     ControlCommand,
     RevokeStamps,
@@ -45,15 +43,10 @@ from celery_strategies.upstream import worker as upstream
 from celery_strategies.utils import override_item
 from celery_strategies.worker.limit_overrides import PARTS, Override
 from celery_strategies.worker.pools.base import SlotHandle, SlotPool, is_revoking
+from celery_strategies.worker.scheduled import ScheduledJobs
 
 logger = get_logger(__name__)
 
-#: The priority of ETA entries in a stock worker's timer, which ``inspect scheduled`` reports.
-ETA_TIMER_PRIORITY = 6
-#: How many jobs ``inspect scheduled`` lists, and about how many bytes of messages it reads for that. A worker's queues
-#: may have millions, and the main process answers nothing else meanwhile.
-MAX_SCHEDULED_JOBS = 1000
-MAX_SCHEDULED_BYTES = 10_000_000
 #: Commands that workers and monitors such as Flower send all the time.
 ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
 #: Commands that revoke jobs, and may terminate them.
@@ -233,7 +226,7 @@ class ControlHandlers:
         self._store = _get_control_store(self.context)
         self._sent_commands: list[ControlCommand] = []
         self._task_limits = task_limits
-        self._has_cut_scheduled = False
+        self._scheduled = ScheduledJobs(self.pool.app, self.context)
 
     def __getitem__(self, command: str) -> Callable[..., object]:
         """Return the handler of a command. Raise KeyError for an unknown command."""
@@ -258,7 +251,7 @@ class ControlHandlers:
             self._validate_new_queue(**arguments)
         self.pool.sync_worker_state()
         if command in ("scheduled", "dump_schedule"):
-            return self.list_scheduled()
+            return self._scheduled.describe()
         # Tasks that were registered since the last command have not changed.
         self._task_limits.update(get_task_limits(self.pool.app) | self._task_limits)
         reply: object = None
@@ -331,39 +324,6 @@ class ControlHandlers:
         validate_queue_names(queues.values(), settings, server)
         if cluster := get_cluster_transport(server):
             cluster.validate_new_queue(queues[queue], settings, self.context.config.placement)
-
-    def list_scheduled(self) -> list[dict[str, object]]:
-        """Return the earliest scheduled jobs of each of the worker's queues, in the format of ``inspect scheduled``."""
-        store = self.context.store
-        totals = {queue.name: count_scheduled(store, queue.name) for queue in self.context.queues}
-        envelopes: list[Envelope] = []
-        # The shortest first, so that the others get what those leave over.
-        names = sorted(filter(totals.get, totals), key=totals.__getitem__)
-        for position, name in enumerate(names):
-            count = math.ceil((MAX_SCHEDULED_JOBS - len(envelopes)) / (len(names) - position))
-            envelopes += store.get_scheduled(name, count, MAX_SCHEDULED_BYTES / len(names))
-        total = sum(totals.values())
-        if total > max(len(envelopes), MAX_SCHEDULED_JOBS) and not self._has_cut_scheduled:
-            self._has_cut_scheduled = True
-            logger.warning(
-                "inspect scheduled lists only %d of %d jobs. `celery strategies jobs list` shows all",
-                len(envelopes),
-                total,
-            )
-        requests = [
-            DetachedJob(self.pool.app, self.context.info.name, envelope).request
-            for envelope in envelopes
-            # A job may wait for a worker that knows its task. Protocol 1 has no such header.
-            if envelope["headers"].get("task") in (None, *self.pool.app.tasks)
-        ]
-        return [
-            {
-                "eta": request.eta and request.eta.isoformat(),
-                "priority": ETA_TIMER_PRIORITY,
-                "request": request.info(),
-            }
-            for request in requests
-        ]
 
     def broadcast_state(self) -> None:
         """Send the revoked tasks and the event setting to the slots. Called after each connect."""

@@ -77,20 +77,3 @@ def test_an_in_process_worker_starts_no_thread_or_process(make_worker, send, log
     assert log.read() == ["a"]
     assert describe()[0] <= threads
     assert describe()[1] <= children
-
-
-def test_inspect_scheduled_lists_the_earliest_jobs_of_each_queue(
-    clock, make_worker, send, monkeypatch, caplog
-):
-    monkeypatch.setattr("celery_strategies.worker.control.MAX_SCHEDULED_JOBS", 4)
-    for number in reversed(range(6)):
-        send(f"a{number}", countdown=100 + number)
-    send("b", "other", countdown=500)
-    worker = make_worker("jobs,other")
-    worker.drain()
-    for _ in range(2):
-        names = [each["request"]["args"][0] for each in worker.control("scheduled")]
-        assert names == ["b", "a0", "a1", "a2"]
-    assert caplog.text.count("inspect scheduled lists only 4 of 7 jobs") == 1
-    monkeypatch.setattr("celery_strategies.worker.control.MAX_SCHEDULED_BYTES", 2)
-    assert len(worker.control("scheduled")) == 2

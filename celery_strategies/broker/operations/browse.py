@@ -166,17 +166,18 @@ class MessageReader:
         """Yield those of some records that exist."""
         return self.store.read_records(references, with_bodies=self.with_bodies)
 
-    def peek(self, lists: Sequence[JobList]) -> Iterator[tuple[JobList, StoredJob]]:
-        """Yield the next job of each list that is not empty."""
+    def peek(self, lists: Sequence[JobList], count: int = 1) -> Iterator[tuple[JobList, StoredJob]]:
+        """Yield the next *count* jobs of each list, as far as it has so many."""
         parts = [job_list for job_list in lists if job_list.is_subqueue]
-        commands = [("ZRANGEBYSCORE", part.key, *part.scores, "LIMIT", 0, 1) for part in parts]
+        commands = [("ZRANGEBYSCORE", part.key, *part.scores, "LIMIT", 0, count) for part in parts]
         replies = zip(execute_batched(self.store, commands), parts, strict=True)
-        by_reference = {reply[0]: job_list for reply, job_list in replies if reply}
+        by_reference = {reference: job_list for reply, job_list in replies for reference in reply}
         for record in self.read_records(list(by_reference)):
             yield by_reference[record.reference], StoredJob.from_record(record)
         for job_list in lists:
-            if not job_list.is_subqueue and (first := self._read_range(job_list.key, 0, 1)):
-                yield job_list, StoredJob(first[0], None)
+            if not job_list.is_subqueue:
+                for raw_message in self._read_range(job_list.key, 0, count):
+                    yield job_list, StoredJob(raw_message, None)
 
     def sample(self, job_list: JobList, step: int) -> Iterator[bytes]:
         """Yield one in *step* messages of one of Kombu's lists."""
