@@ -217,7 +217,9 @@ COMMANDS = {
     "active": same("inspect tasks"),
     "reserved": different("Empty, because a worker holds only its running jobs."),
     "scheduled": different(
-        "Every worker lists the earliest scheduled jobs of its queues, up to 1,000."
+        "Every worker lists the earliest scheduled jobs of its queues, up to 1,000. While all slots are busy, "
+        "a new job with an ETA is listed if it is near the front of its queue, or of its tenant's backlog. "
+        "With task protocol 1, it is listed only once a slot has seen it."
     ),
     "query_task": different("Finds only running jobs. `celery strategies explain` finds any job."),
     "revoke terminate": same(
@@ -352,6 +354,12 @@ BEHAVIOUR = {
     ),
     "The hooks of a custom `Request`": different(
         "With prefork they run in the child, unless that has died. The main process then builds a second request."
+    ),
+    "A decoder with side effects, such as one that reads a database": different(
+        "A slot decodes a job before it starts, and each time that it has waited for a limit. "
+        "`inspect scheduled` decodes it once in each worker, and commands that cancel, retry or explain it do too. "
+        "With prefork, the main process decodes it again after its start. If that raises, the main process gets the "
+        "body as plain JSON. If the body is not JSON, the job is missing from `inspect active`, and cannot be terminated."
     ),
     "A task with its own `Strategy`, as in celery-batches": different(
         "It needs a stock worker, and its jobs stay queued for one. Reported at startup. "
