@@ -1,8 +1,8 @@
 """Close the connections that Celery and Kombu keep in a worker for results, publishes and replies.
 
-A NAT or a load balancer silently forgets a connection that has been idle, and these have no timeout. A job would hang
-on one. A timeout is no remedy, because a publish that has timed out may have arrived, and would be sent again. So such
-a connection is replaced before its next use.
+A NAT or a load balancer silently forgets a connection that has been idle, and a job would hang on it. By default, a
+result times out after two minutes, and a publish never does. We leave those timeouts to the app, because a publish that
+has timed out may have arrived, and would be sent again. Instead, an idle connection is replaced before its next use.
 
 They are also the first to go when Redis is at its limit of connections. On a cluster, the pools of the single
 nodes are watched in every process.

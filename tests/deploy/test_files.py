@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import signal
+from contextlib import closing
 
 import pytest
+from celery import chain
 
 from celery_strategies.admin.checks.doctor import run_checks
-from tests.deploy.conftest import get_containers, load_yaml
+from tests.deploy.conftest import DEPLOY, get_containers, load_yaml
+from tests.docs.page import parse_section
+from tests.support.proxy import Proxy
+from tests.support.waiting import wait_until
+from tests.support.worker import ROOT
 
 COMPOSE = load_yaml("compose.yaml")[0]["services"]
 #: Each command once. The test of Kubernetes' probe starts its worker.
@@ -49,6 +56,36 @@ def test_redis_is_set_up_so_that_no_job_is_lost(start_redis, app):
     app.send_task("work")
     server.restart(signal.SIGKILL)
     assert server.client.llen("jobs") == 1
+
+
+def test_the_project_has_the_timeouts_that_the_guide_recommends():
+    [block] = parse_section(ROOT / "docs/operate/redis.md", "Set two timeouts")
+    assert block.text in (DEPLOY / "proj.py").read_text()
+
+
+def test_a_worker_stores_results_and_continues_chains_after_its_connections_go_silent(
+    redis, app, start
+):
+    def run_chain(*names):
+        steps = (app.signature("proj.hello", [name], immutable=True) for name in names)
+        result = chain(*(step.set(queue="celery") for step in steps)).delay()
+        # Without the project's timeouts, a result would take 120 seconds, and a publish would never end.
+        wait_until(
+            lambda: result.parent.successful() and result.successful(),
+            f"the chain {names} has succeeded",
+            timeout=100,
+            scale_timeout=False,
+        )
+
+    with closing(Proxy(lambda: redis.port)) as proxy:
+        # With one slot, the second chain meets the connections that the first has opened.
+        command = f"{COMPOSE['worker']['command']} -c 1"
+        worker = start(command, proxy.url, CELERY_RESULT_BACKEND=proxy.url)
+        worker.wait_for(" ready.")
+        run_chain("Ann", "Bob")
+        proxy.blackhole()
+        run_chain("Cem", "Dee")
+    assert re.findall(r"Hello (\w+)", worker.log.read_text()) == ["Ann", "Bob", "Cem", "Dee"]
 
 
 def test_the_dashboard_has_no_default_password():

@@ -67,7 +67,7 @@ SETTINGS = {
     ),
     "broker_transport_options": different(
         "On the main process's own connections, `socket_timeout` defaults to 5 s and `health_check_interval` to 3 s. "
-        "Those on which tasks publish get no timeout, but are replaced after a minute without use. "
+        "Those on which tasks publish get no timeout by default, but are replaced after a minute without use. "
         "See also the options below."
     ),
     "broker_host broker_port broker_user broker_password broker_vhost broker_use_ssl broker_failover_strategy": KOMBU,
