@@ -10,10 +10,20 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import redis
+from celery import signals
 
 from celery_strategies.worker.pools import threads
 from tests.support.project import app, write
 from tests.support.waiting import wait_until
+
+
+@signals.worker_ready.connect
+def redirect_consumer(sender, **_):
+    """Make Celery's consumer reconnect to ``reconnect_url``. The rest of the worker keeps the broker's URL."""
+    if url := app.conf.get("reconnect_url"):
+        sender.connection_for_read = lambda **_: sender.ensure_connected(
+            app.connection_for_read(url)
+        )
 
 
 @app.task(name="hang", ignore_result=False)

@@ -302,20 +302,39 @@ def test_a_job_that_redis_has_forgotten_is_listed_and_terminated(redis, app, sta
     wait_until(lambda: pid not in worker.processes(), "the child is terminated")
 
 
-def test_a_dead_child_is_replaced_while_celerys_consumer_cannot_connect(
+def test_a_dead_child_is_replaced_only_when_redis_is_reachable_again(
     app, broker, start_without_heartbeat, send, log
 ):
-    worker = start_without_heartbeat()
-    send("first")
-    log.wait(1)
-    # The slot, the sidecar and the supervisor keep their connections. The consumer cannot open a new one in time.
+    worker = start_without_heartbeat(strategies_lease=600)
+    job = app.send_task("hang")
+    pid = int(log.wait(1)[0])
+    before = set(worker.processes())
     broker.client.execute_command("ACL", "SETUSER", "default", "resetpass", ">secret")
+    # The main process closes its own connection after two idle seconds, so it may or may not have one.
+    broker.client.client_kill_filter(_type="normal", skipme=True)
+    os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: job.state == "FAILURE", "the result backend, another server, is told")
+    # Celery's consumer serves as a clock: the pool is supervised many times between its attempts.
+    broker.client.client_kill_filter(_type="pubsub")
+    worker.wait_for_line("Trying again in 4.")
+    assert set(worker.processes()) == before - {pid}
+
+    broker.client.execute_command("ACL", "SETUSER", "default", "nopass")
+    send("next")
+    assert log.wait(2)[1:] == ["next"]
+    assert [record.id for record in get_failed(broker)] == [job.id]
+
+
+def test_a_dead_child_is_replaced_while_celerys_consumer_cannot_connect(
+    broker, start_without_heartbeat, send, log
+):
+    """Celery's event loop stands still meanwhile, so the pool's own thread must replace the child."""
+    worker = start_without_heartbeat(reconnect_url="redis://127.0.0.1:1")
     broker.client.client_kill_filter(_type="pubsub")
     worker.wait_for_line("Trying again in")
-    before = set(worker.processes())
     send("a", task="die")
-    wait_until(lambda: set(worker.processes()) - before, "a new child starts")
-    assert broker.client.llen("jobs") == 1
+    assert log.wait(2) == ["a", "a"]
+    assert worker.log().count("Connected to redis") == 1
 
 
 def test_remote_control_does_not_sit_out_its_backoff(app, broker, start_without_heartbeat):
