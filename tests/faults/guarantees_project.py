@@ -26,6 +26,14 @@ def redirect_consumer(sender, **_):
         )
 
 
+@app.task(name="late_until", acks_late=True)
+def late_until(marker):
+    """Run until a file exists. Each worker returns another value."""
+    write("first")
+    wait_until(Path(marker).exists, timeout=100)
+    return os.getpid()
+
+
 @app.task(name="hang", ignore_result=False)
 def hang(seconds=100):
     write(str(os.getpid()))

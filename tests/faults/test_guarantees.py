@@ -7,10 +7,12 @@ import signal
 import time
 from functools import partial
 
+import celery
 import pytest
 from celery import chord
 from celery.exceptions import NotRegistered, WorkerLostError
 
+from tests.faults.conftest import wait_until_done
 from tests.support.stored import get_failed, get_failure_reasons
 from tests.support.waiting import wait_until
 from tests.support.worker import STARTUP_TIMEOUT
@@ -238,6 +240,50 @@ def test_a_worker_outlasts_an_outage_of_half_its_lease_but_not_a_long_one(
     assert log.wait(2, timeout=50) == ["pay", "pay"]
     proxy.set_mode("healthy")
     worker.wait_for_line("This worker lost its lease")
+
+
+@pytest.fixture
+def run_first_step_twice(app, proxy, start, log, tmp_path):
+    """Publish a canvas around a step with ``acks_late``, whose worker then loses its lease. Wait for both copies."""
+
+    def run(build_canvas):
+        cut_off = start(broker_url=proxy.url, strategies_lease=3)
+        build_canvas(app.signature("late_until", (str(tmp_path / "end"),))).delay()
+        log.wait(1)
+        other = start()
+        proxy.set_mode("cut")
+        assert log.wait(2) == ["first", "first"]
+        proxy.set_mode("healthy")
+        cut_off.wait_for_line("This worker lost its lease")
+        (tmp_path / "end").touch()
+        for worker in (cut_off, other):
+            worker.wait_for_line("succeeded in")
+
+    return run
+
+
+@pytest.mark.parametrize("canvas", ["chain", "callback"])
+def test_an_expired_lease_also_repeats_later_steps_without_acks_late(
+    app, run_first_step_twice, log, canvas
+):
+    second, third = (app.tasks["work"].si(name) for name in ("second", "third"))
+    if canvas == "chain":
+        run_first_step_twice(lambda first: first | second | third)
+    else:
+        run_first_step_twice(lambda first: first.set(link=second.set(link=third)))
+    assert sorted(log.wait(6)) == ["first", "first", "second", "second", "third", "third"]
+
+
+def test_before_celery_5_7_a_chord_counts_a_repeated_member_twice(
+    app, broker, run_first_step_twice, send, log
+):
+    work = app.tasks["work"]
+    waiting = work.si("waiting").set(queue="held")
+    run_first_step_twice(lambda first: chord([first, waiting], work.si("body"), app=app))
+    send("end")
+    wait_until(lambda: "end" in log.read(), "the last job has started")
+    wait_until_done(broker)
+    assert ("body" in log.read()) == (celery.VERSION < (5, 7))
 
 
 def test_a_suspended_worker_loses_its_lease_and_names_its_jobs_when_resumed(app, start, log):
