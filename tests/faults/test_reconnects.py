@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 
 import psutil
 import pytest
 from redis import ConnectionError as RedisConnectionError
 
 from tests.faults.conftest import wait_until_done
+from tests.support.stored import get_failure_reasons
 from tests.support.waiting import wait_until
 from tests.worker.servers.test_servers import sentinel  # noqa: F401  # A fixture.
 
@@ -155,6 +157,51 @@ def test_jobs_resume_once_redis_stops_replying_with_an_error(
     client.config_set(*setting)
     assert log.wait(4)[2:] == ["b", "b done"]
     wait_until_done(broker)
+    worker.wait_for_ping()
+
+
+@pytest.mark.parametrize("need", ["result", "next step", "new child"])
+def test_a_slot_pauses_while_it_cannot_open_a_connection_and_then_loses_nothing(
+    app, broker, proxy, start_worker, send, log, need
+):
+    """As in a DNS outage, the open connections still work."""
+    worker = start_worker(
+        broker_url=proxy.url,
+        result_backend=proxy.url,
+        strategies_lease=4,
+        worker_max_tasks_per_child=3 if need == "new child" else None,
+    )
+    wait_until(lambda: broker.client.info("clients")["tracking_clients"], "the sidecar watches")
+    send("before")
+    log.wait(1)
+    [worker_id] = broker.client.zrange("strategies:workers", 0, -1)
+    get_lease_end = partial(broker.client.zscore, "strategies:workers", worker_id)
+
+    proxy.refuse()
+    send("plain")  # It needs only the connection over which its slot fetches.
+    first, second = (app.tasks["work"].si(name) for name in ("first", "second"))
+    if need == "next step":
+        (first | second).delay()
+    else:
+        first.delay()
+        if need == "result":
+            app.tasks["add"].apply_async((1, 2), task_id="sum")
+        second.delay()
+    assert log.wait(3) == ["before", "plain", "first"]
+    if need != "new child":
+        worker.wait_for_line("Cannot store a result or publish a task")
+    send("behind")
+    lease_end = get_lease_end()
+    wait_until(lambda: get_lease_end() > lease_end + 4000, "a whole lease has passed")
+    assert log.read() == ["before", "plain", "first"]
+
+    proxy.redirect(broker.port)
+    log.wait(5)
+    wait_until_done(broker)
+    assert sorted(log.read()[3:]) == ["behind", "second"]
+    assert broker.client.exists("celery-task-meta-sum") == (need == "result")
+    assert not get_failure_reasons(broker)
+    assert "lost its lease" not in worker.log()
     worker.wait_for_ping()
 
 

@@ -51,6 +51,10 @@ class Proxy:
         """Forward new connections to another port."""
         self._targets = dict.fromkeys(self._targets, lambda: port)
 
+    def refuse(self) -> None:
+        """Make new connections fail, until the next :meth:`redirect`. The existing ones still work."""
+        self.redirect(1)  # Nothing listens on this port.
+
     def blackhole(self) -> None:
         """Silently drop all traffic on the existing connections. New connections still work."""
         with self._lock:
