@@ -32,7 +32,6 @@ COMMANDS = {
     "jobs list": "cancelled",
     "jobs failures": "ConnectionError",
     "jobs move moved --to other --create --force": "1 job moved",
-    "jobs cancel cancelled --force": "1 job cancelled",
     "jobs delete deleted --force": "1 job deleted",
     "set-limit --tenant acme --to 2": "2",
     "set-weight --queue celery --tenant bolt --to 3": "3",
@@ -46,7 +45,11 @@ COMMANDS = {
     # Only stock workers take part in a recording.
     "record jobs.csv --for 0.1s": "No job was recorded",
 }
-RUN_NOW = "jobs run-now early --force"
+#: These skip a job whose task and ETA are only in its body.
+NEED_HEADERS = {
+    "jobs run-now early --force": "1 job made due",
+    "jobs cancel cancelled --force": "1 job cancelled",
+}
 RETRY = {"jobs retry failure --force": "1 job retried"}
 #: These need the worker to have stopped.
 LAST_COMMANDS = {"rollback": "celery", "remove-data --force": "key"}
@@ -65,7 +68,7 @@ PAGES = {
         "/limits": "acme",
         "/failures": "ConnectionError",
         "/jobs": "left",
-        "/jobs?workflow_id=failure": "charge",
+        "/jobs?workflow_id=failure": "ConnectionError",
         "/job?id=failure": "the bank is down",
         "/return-value?id=end": "None",
         "/audit-log": "set limit",
@@ -132,11 +135,12 @@ def main(module: str, stage: str) -> None:
         run_commands(module, LAST_COMMANDS)
         return
     run_commands(module, COMMANDS)
-    if dict(read_notes("shape"))["can run now"]:
-        run_commands(module, {RUN_NOW: "1 job made due"})
+    if dict(read_notes("shape"))["has full headers"]:
+        run_commands(module, NEED_HEADERS)
         wait_for_job("early", 1)
     else:
-        run_commands(module, {RUN_NOW: "1 job skipped", "jobs delete early --force": "1 job"})
+        run_commands(module, dict.fromkeys(NEED_HEADERS, "1 job skipped"))
+        run_commands(module, {"jobs delete early cancelled --force": "2 jobs deleted"})
     for command, pages in PAGES.items():
         open_pages(module, command, pages)
     note("repair", "the bank")

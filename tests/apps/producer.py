@@ -55,7 +55,7 @@ def main(module: str) -> None:
     """Note what the app's shape allows, and publish."""
     tour = import_module(module).tour
     note("shape", "finds positions in", tour.finds_positions_in)
-    note("shape", "can run now", tour.can_run_now)
+    note("shape", "has full headers", tour.has_full_headers)
     publish_jobs(tour)
     with suppress(AssertionError):  # The test says which jobs are missing.
         wait_until(lambda: has_run(LAST_JOBS))

@@ -100,7 +100,7 @@ def get_expected_jobs(shape):
         ("failure", acme): 3,
         ("errback", acme): 1,
         ("eager", None): 1,
-        ("early", None): int(shape["can run now"]),
+        ("early", None): int(shape["has full headers"]),
         ("end", None): 1,
     }
 
@@ -155,7 +155,7 @@ def test_the_tour_in_an_image_that_has_only_bytecode(tmp_path, redis):
 def test_the_tour_has_every_command():
     lines = [
         *operations.COMMANDS,
-        operations.RUN_NOW,
+        *operations.NEED_HEADERS,
         *operations.RETRY,
         *operations.LAST_COMMANDS,
         *operations.PAGES,

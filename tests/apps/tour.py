@@ -107,8 +107,8 @@ class Tour:
 
     #: Where ``job.argument()`` can find a customer that is passed by position. Elsewhere, such a job has no tenant.
     finds_positions_in: tuple[str, ...] = ("web tier", "worker")
-    #: Whether ``jobs run-now`` can start a job before its ETA. If not, the command must say so.
-    can_run_now = True
+    #: Whether a message's headers have its task and its ETA. If not, the commands that need those must say so.
+    has_full_headers = True
     #: What callers pass before the customer.
     leading_arguments: tuple[object, ...] = ()
     #: Turns a name into an order.

@@ -359,7 +359,8 @@ BEHAVIOUR = {
         "A slot decodes a job before it starts, and each time that it has waited for a limit. "
         "`inspect scheduled` decodes it once in each worker, and commands that cancel, retry or explain it do too. "
         "With prefork, the main process decodes it again after its start. If that raises, the main process gets the "
-        "body as plain JSON. If the body is not JSON, the job is missing from `inspect active`, and cannot be terminated."
+        "body as plain JSON. If the body is not JSON, the job is missing from `inspect active`, "
+        "and cannot be terminated."
     ),
     "A task with its own `Strategy`, as in celery-batches": different(
         "It needs a stock worker, and its jobs stay queued for one. Reported at startup. "

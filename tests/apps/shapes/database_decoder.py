@@ -1,8 +1,8 @@
-"""The decoder reads each order from a database, and jobs delete their orders. A body cannot be decoded afterwards."""
+"""The decoder reads each order from a database. A report deletes its order, so its body cannot be decoded again."""
 
 from pathlib import Path
 
-from celery import Celery
+from celery import Celery, current_task
 from kombu.utils.json import register_type
 
 from tests.apps.tour import SETTINGS, Order, Tour, adopt
@@ -21,7 +21,8 @@ class Deleting(Tour):
 
     def finish(self, order):
         super().finish(order)
-        Path(f"{order}.deleted").touch()
+        if current_task.name == "report":
+            Path(f"{order}.deleted").touch()
 
 
 register_type(Order, "order", Order.encode, Row.decode)

@@ -18,7 +18,7 @@ def decode_lazily(name):
 
 
 register_type(Order, "order", lambda order: order.encode(), decode_lazily)
-app = Celery("shop", config_source=SETTINGS)
+app = Celery("shop", config_source={**SETTINGS, "result_extended": True})
 adopt(app)
 tour = Tour(app)
 

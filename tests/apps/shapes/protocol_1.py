@@ -6,7 +6,7 @@ from tests.apps.tour import SETTINGS, Tour, adopt
 
 
 class OldProtocol(Tour):
-    can_run_now = False
+    has_full_headers = False
     # Only the body has the ETA, so a slot and ``inspect scheduled`` each decode a reminder. Stock Celery does so once.
     create_order = str
 
