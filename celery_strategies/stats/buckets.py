@@ -13,12 +13,12 @@ import json
 import zlib
 from copy import copy
 from dataclasses import dataclass, field
-from typing import NamedTuple
-
-from typing_extensions import Self
+from typing import NamedTuple, TypeVar
 
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
 from celery_strategies.stats.models import MAX_PERIOD, Stats, Usage, UsageByTenant, sort_by_weight
+
+B = TypeVar("B", bound="Bucket")
 
 #: How many tenants of a queue have totals of their own.
 MAX_COUNTED_TENANTS = 20
@@ -140,7 +140,7 @@ class Bucket:
         return zlib.compress(text.encode(), level=3)
 
     @classmethod
-    def decode(cls, encoded: bytes | None) -> Self:
+    def decode(cls: type[B], encoded: bytes | None) -> B:
         """Reverse :meth:`encode`. None is an empty bucket."""
         bucket = cls()
         for name, value in json.loads(zlib.decompress(encoded) if encoded else "{}").items():

@@ -10,8 +10,6 @@ from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from typing import Any, TypeVar
 
-from typing_extensions import Self
-
 from celery_strategies.broker.models.stats import BOUNDS
 
 F = TypeVar("F", bound="Figures")
@@ -81,14 +79,14 @@ class Figures:
     """
 
     @classmethod
-    def add_up(cls, parts: Iterable[Self]) -> Self:
+    def add_up(cls: type[F], parts: Iterable[F]) -> F:
         """Return the total of several tenants, tasks, periods or queues."""
         total = cls()
         for part in parts:
             total.add(part)
         return total
 
-    def add(self, other: Self) -> None:
+    def add(self: F, other: F) -> None:
         """Add other figures to these."""
         own = vars(self)
         for name, value in vars(other).items():
@@ -103,7 +101,7 @@ class Figures:
         return {name: value for name, value in vars(self).items() if value}
 
     @classmethod
-    def load(cls, stored: Any) -> Self:
+    def load(cls: type[F], stored: Any) -> F:
         """Reverse :meth:`dump`."""
         figures = cls()
         for name, value in stored.items():
