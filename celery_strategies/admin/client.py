@@ -179,7 +179,7 @@ class Client:
         self._tenant_header = ""
         instances.add(self)
 
-    def __enter__(self) -> Client:  # noqa: PYI034  # Self needs Python 3.11.
+    def __enter__(self) -> Client:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
