@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import reduce, wraps
 from typing import Any, Protocol
 
 import click
 from celery import Celery
+from click.core import ParameterSource
 
 from celery_strategies.admin import Actor, Client
 from celery_strategies.admin.formatting import parse_duration
@@ -78,7 +80,15 @@ def combine(
 
 def get_app_option() -> str | None:
     """Return the value of Celery's option ``-A``, if the command was started with one."""
-    value = click.get_current_context().find_root().params.get("app")
+    root = click.get_current_context().find_root()
+    value = root.params.get("app")
+    is_given = root.get_parameter_source("app") is ParameterSource.COMMANDLINE
+    if is_given and not isinstance(value, str):
+        # Before 5.5, Celery replaces the value with the app that it names.
+        with suppress(
+            click.UsageError
+        ):  # A program may have given Celery other arguments than its own.
+            value = root.command.make_parser(root).parse_args(sys.argv[1:])[0].get("app")
     return value if isinstance(value, str) else None
 
 
