@@ -82,6 +82,11 @@ def invalid_setting(setting: str, value: object, requirement: str) -> Improperly
     return ImproperlyConfigured(f"{setting} = {truncate_line(repr(value))}: {requirement}")
 
 
+def describe_missing_extra(extra: str) -> str:
+    """Return the end of a sentence about a part of the package whose extra is not installed."""
+    return f"needs the `{extra}` extra: install celery-strategies[{extra}]"
+
+
 def suggest_name(name: str, known: Iterable[str]) -> str:
     """Return a hint for an error about an unknown name: "did you mean ...?", or else a list of the *known* names."""
     known = sorted(known)

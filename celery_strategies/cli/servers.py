@@ -10,7 +10,7 @@ import click
 
 from celery_strategies.admin.bare_app import require_transport_options
 from celery_strategies.cli.options import CLIContext, get_app_option, host_option
-from celery_strategies.errors import StrategiesError
+from celery_strategies.errors import StrategiesError, describe_missing_extra
 
 if TYPE_CHECKING:
     from celery_strategies.web.auth import Authenticator
@@ -40,7 +40,7 @@ def exporter(context: CLIContext, port: int, host: str, max_tenants: int) -> Non
 
         from celery_strategies.admin.exporter import MetricsCollector
     except ImportError:
-        raise StrategiesError("the exporter needs `pip install prometheus-client`") from None
+        raise StrategiesError(f"the exporter {describe_missing_extra('metrics')}") from None
 
     registry = CollectorRegistry()
     registry.register(MetricsCollector(context.app, max_tenants))
@@ -97,7 +97,7 @@ def web(
 
         from celery_strategies.web import create_app
     except ImportError:
-        raise StrategiesError("the dashboard needs `pip install flask waitress`") from None
+        raise StrategiesError(f"the dashboard {describe_missing_extra('web')}") from None
 
     dashboard = create_app(
         context.app,

@@ -5,7 +5,12 @@ Logic that a command could also use belongs in ``admin``. Pages are rendered on 
 Idiomorph 0.8.0 and uPlot 1.6.32.
 """
 
-from celery_strategies.web import auth
-from celery_strategies.web.app import create_app
+from celery_strategies.errors import describe_missing_extra
+
+try:
+    from celery_strategies.web import auth
+    from celery_strategies.web.app import create_app
+except ModuleNotFoundError as error:
+    raise ImportError(f"the dashboard {describe_missing_extra('web')}") from error
 
 __all__ = ["auth", "create_app"]

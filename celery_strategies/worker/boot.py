@@ -19,7 +19,7 @@ from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.probe import probe_server
 from celery_strategies.broker.scripts import import_key_modules
 from celery_strategies.consumer.queues import validate_queue_names, validate_strategy
-from celery_strategies.errors import invalid_setting
+from celery_strategies.errors import describe_missing_extra, invalid_setting
 from celery_strategies.execution.backoff import get_max_backoff
 from celery_strategies.features import get_features
 from celery_strategies.partitions import open_partitions
@@ -37,6 +37,9 @@ from celery_strategies.worker.pools.base import is_revoking
 from celery_strategies.worker.pools.prefork import get_start_method
 from celery_strategies.worker.shutdown import RevokeListenerStep
 from celery_strategies.worker.slots import SlotsStep
+
+#: Each needs the extra of its name.
+POOLS_WITH_EXTRA = ("asyncio", "gevent", "eventlet")
 
 
 def install_pool(worker: WorkController, settings: Settings) -> None:
@@ -179,6 +182,8 @@ def _import_pool(settings: Settings) -> type[BasePool]:
     try:
         pool: type[BasePool] = symbol_by_name(POOLS[settings.pool])
     except ImportError as error:
-        rule = f"needs `pip install {error.name}`"
+        rule = f"cannot be imported: {error}"
+        if settings.pool in POOLS_WITH_EXTRA:
+            rule = describe_missing_extra(settings.pool)
         raise invalid_setting("strategies_pool", settings.pool, rule) from error
     return pool

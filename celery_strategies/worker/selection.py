@@ -6,6 +6,7 @@ replace the function in a later receiver of ``worker_init``.
 
 from __future__ import annotations
 
+from importlib.util import find_spec
 from typing import Any
 
 from celery import Celery, bootsteps, concurrency, signals
@@ -13,7 +14,7 @@ from celery.concurrency.base import BasePool
 from celery.utils.log import get_logger
 from celery.worker import WorkController
 
-from celery_strategies.errors import ImproperlyConfigured, invalid_setting
+from celery_strategies.errors import ImproperlyConfigured, describe_missing_extra, invalid_setting
 from celery_strategies.features import get_features, get_queue_ranks
 from celery_strategies.publishing.parents import add_scopes_to_stock_worker
 from celery_strategies.publishing.tenant import get_header_specs
@@ -95,6 +96,11 @@ def _uses_strategies(worker: WorkController, settings: Settings) -> bool:
     is_ours = f"{selected.__module__}:{selected.__name__}" == POOLS["prefork"]
     if settings.pool not in GREEN_POOLS:
         return is_ours
+    if is_ours and not find_spec(settings.pool):
+        # With the option that the next error recommends, Celery would fail before it loads this package.
+        raise invalid_setting(
+            "strategies_pool", settings.pool, describe_missing_extra(settings.pool)
+        )
     if is_ours:
         rule = f"needs `celery worker -P {settings.pool}`, so that Celery monkey-patches the process first"
         raise invalid_setting("strategies_pool", settings.pool, rule)
