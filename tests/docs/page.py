@@ -23,6 +23,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 from textwrap import dedent
@@ -206,12 +207,15 @@ class PageRunner:
 
         def has_expected_output() -> bool:
             failed = 0 if is_server else wait_for_exit(self.start(command, log), 180)
+            has_exited = is_server and self.running[-1].poll() is not None
             text = log.read_text()
-            return (
+            matches = (
                 (not failed or "Error:" in expected)
                 and ready_marker in text
                 and matches_output(expected or "...", text)
             )
+            assert matches or not has_exited, "the server will print no more"
+            return matches
 
         timeout = STARTUP_TIMEOUT if is_server or READ_ONLY_COMMAND.search(command) else 0
         try:
@@ -243,5 +247,6 @@ class PageRunner:
     def close(self) -> None:
         """Kill the remaining processes without waiting for their jobs."""
         for process in self.running:
-            os.killpg(process.pid, signal.SIGKILL)
+            with suppress(ProcessLookupError):  # It has failed to start.
+                os.killpg(process.pid, signal.SIGKILL)
             wait_for_exit(process)
