@@ -54,12 +54,20 @@ def configure_worker(worker: WorkController) -> None:
             get_queue_ranks(worker.app),
         )
         if _uses_strategies(worker, settings):
-            from celery_strategies.worker.boot import install_pool
-
-            install_pool(worker, settings)
+            _configure_our_worker(worker, settings)
         else:
             _configure_stock_worker(worker, settings)
     except ImproperlyConfigured as error:
+        worker.pool_cls = _create_failing_pool_class(error)
+
+
+def _configure_our_worker(worker: WorkController, settings: Settings) -> None:
+    """Install our pool. After any error, the worker must not go on with a pool that is only half set up."""
+    try:
+        from celery_strategies.worker.boot import install_pool
+
+        install_pool(worker, settings)
+    except Exception as error:
         worker.pool_cls = _create_failing_pool_class(error)
 
 
@@ -107,12 +115,15 @@ def _uses_strategies(worker: WorkController, settings: Settings) -> bool:
     return bool(selected.__module__ == f"celery.concurrency.{settings.pool}")
 
 
-def _create_failing_pool_class(error: ImproperlyConfigured) -> type[BasePool]:
+def _create_failing_pool_class(error: Exception) -> type[BasePool]:
     """Return a pool class that logs *error* and exits. Celery constructs the pool after it has set up logging."""
 
     class FailingPool(BasePool):
         def __init__(self, *_: object, **__: object) -> None:
-            logger.critical("%s", error)
+            if isinstance(error, ImproperlyConfigured):
+                logger.critical("%s", error)
+            else:
+                logger.critical("celery-strategies cannot set up this worker", exc_info=error)
             raise SystemExit(1)
 
     return FailingPool

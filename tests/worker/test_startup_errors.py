@@ -58,3 +58,16 @@ def test_a_green_pool_needs_its_own_pool_option(start_worker):
     worker = start_worker(strategies_pool="gevent", wait=False)
     assert worker.wait() == 1
     assert "needs `celery worker -P gevent`" in worker.log()
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_an_unexpected_error_stops_the_worker_with_its_traceback(start_worker, tmp_path, pool):
+    """Celery would only log it, and go on with a pool that is not set up, or with its own gevent pool."""
+    (tmp_path / "proj.py").write_text(
+        "from celery_strategies.worker import boot\n"
+        "from tests.support.project import app\n"
+        "boot.validate_platform = lambda: 1 / 0\n"
+    )
+    worker = start_worker(project="proj", pool=pool, wait=False)
+    assert worker.wait() == 1
+    assert worker.log().splitlines()[-1] == "ZeroDivisionError: division by zero"
