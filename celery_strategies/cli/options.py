@@ -84,10 +84,9 @@ def get_app_option() -> str | None:
     value = root.params.get("app")
     is_given = root.get_parameter_source("app") is ParameterSource.COMMANDLINE
     if is_given and not isinstance(value, str):
-        # Before 5.5, Celery replaces the value with the app that it names.
-        with suppress(
-            click.UsageError
-        ):  # A program may have given Celery other arguments than its own.
+        # Before 5.5, Celery replaces the value with the app that it names, so the command line is parsed again.
+        # That fails if a program has given Celery other arguments than its own.
+        with suppress(click.UsageError):
             value = root.command.make_parser(root).parse_args(sys.argv[1:])[0].get("app")
     return value if isinstance(value, str) else None
 
