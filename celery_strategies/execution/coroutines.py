@@ -29,6 +29,7 @@ from kombu.utils.compat import detect_environment
 from celery_strategies.errors import StrategiesError
 from celery_strategies.execution import django
 from celery_strategies.execution.current import current_delivery
+from celery_strategies.publishing.blocks import HiddenBlocks
 from celery_strategies.publishing.parents import JobScope
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.upstream.app import has_context_stacks, task_stack
@@ -370,6 +371,7 @@ class EventLoopThread:
         """Enter all lifespans, resolve *entered*, and exit them on stop. Libraries require one task for both."""
         current_delivery.set(None)  # The first job may have started the loop.
         async with AsyncExitStack() as stack:
+            stack.enter_context(HiddenBlocks())
             stack.enter_context(JobScope(None))
             for create_context in self.lifespans:
                 await stack.enter_async_context(create_context())

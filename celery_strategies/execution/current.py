@@ -9,7 +9,8 @@ from typing import Protocol, TypeVar
 from celery.utils.threads import get_ident
 
 from celery_strategies.broker.models import Reservation
-from celery_strategies.publishing.parents import JobScope, Parent
+from celery_strategies.publishing.blocks import HiddenBlocks
+from celery_strategies.publishing.parents import JobScope, RunningJob
 
 T = TypeVar("T")
 
@@ -24,18 +25,19 @@ class CurrentDelivery(Protocol):
 
 
 #: Set while Celery's tracer runs. Coroutines, and threads that copy the context, keep it even after the job has ended.
+#: So their late writes still have the job's fencing token. The job's tenant does end: see ``JobScope``.
 current_delivery: ContextVar[CurrentDelivery | None] = ContextVar("current_delivery", default=None)
 #: The jobs that are running in this process, oldest first, by the thread or greenlet of their tracer.
 running_deliveries: dict[object, CurrentDelivery] = {}
 
 
-def call_as_current(delivery: CurrentDelivery, job: Parent, function: Callable[[], T]) -> T:
+def call_as_current(delivery: CurrentDelivery, job: RunningJob, function: Callable[[], T]) -> T:
     """Call a function with a delivery as the current one, and its job as the parent of what the function publishes."""
     ident = get_ident()
     token = current_delivery.set(delivery)
     running_deliveries[ident] = delivery
     try:
-        with JobScope(job):
+        with HiddenBlocks(), JobScope(job):
             return function()
     finally:
         del running_deliveries[ident]

@@ -73,7 +73,7 @@ from celery_strategies.execution.shield import shielded
 from celery_strategies.execution.states import CancelState, Progress, TraceResult
 from celery_strategies.features import get_features
 from celery_strategies.ipc.table import Phase
-from celery_strategies.publishing.parents import Parent
+from celery_strategies.publishing.parents import RunningJob
 from celery_strategies.upstream import worker as upstream
 
 logger = get_logger(__name__)
@@ -210,7 +210,7 @@ class TaskDelivery(Delivery):
 
     def complete(self, trace: Trace) -> None:
         """Run a job that has started, and find its outcome."""
-        job = Parent(self.request.app, self.message.headers)
+        job = RunningJob(self.request.app, self.message.headers)
         try:
             try:
                 self.progress = Progress.BEFORE_FUNCTION

@@ -19,8 +19,9 @@ from celery.app.routes import MapRoute, Router
 from celery.exceptions import QueueNotFound
 from kombu.utils.functional import maybe_list
 
+from celery_strategies.publishing.blocks import HiddenBlocks
 from celery_strategies.publishing.errbacks import PARENT_OPTION
-from celery_strategies.publishing.parents import JobScope, Parent
+from celery_strategies.publishing.parents import JobScope, RunningJob
 from celery_strategies.publishing.sender import StrategiesSender, report_unused_block
 from celery_strategies.publishing.signatures import check_task
 from celery_strategies.publishing.tenant import Headers, get_header_specs
@@ -100,7 +101,7 @@ def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
         headers = {settings.tenant_header: None, **options["headers"]}
         current.ended[headers[settings.tenant_header]] = headers
         # What the job itself calls is not a step.
-        with _enter(None), JobScope(Parent(app, options["headers"])):
+        with _enter(None), HiddenBlocks(), JobScope(RunningJob(app, options["headers"])):
             return apply(task, **options)
 
     return apply_with_headers

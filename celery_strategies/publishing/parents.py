@@ -12,12 +12,11 @@ from typing import NamedTuple
 
 from celery import Celery, Task, signals
 
-from celery_strategies.publishing.blocks import HiddenBlocks
 from celery_strategies.upstream.app import find_running_request, has_context_stacks, unwrap_app
 
 
-class Parent(NamedTuple):
-    """A running job."""
+class RunningJob(NamedTuple):
+    """What a job passes on to the jobs that it publishes."""
 
     app: Celery
     headers: Mapping[str, object]
@@ -26,8 +25,8 @@ class Parent(NamedTuple):
 _scope: ContextVar[JobScope | None] = ContextVar("job_scope", default=None)
 
 
-class JobScope(HiddenBlocks):
-    """A context manager in which a job runs. It also hides the ``tenant()`` blocks of the code around the job.
+class JobScope:
+    """A context manager in which a job runs.
 
     A thread or a coroutine may keep a copy of the context and go on to work for other jobs. So the end of the scope
     takes the job away from all copies.
@@ -36,20 +35,18 @@ class JobScope(HiddenBlocks):
         job: None for code that belongs to no job, although a job has started it.
     """
 
-    def __init__(self, job: Parent | None) -> None:
+    def __init__(self, job: RunningJob | None) -> None:
         self.job = job
 
     def __enter__(self) -> None:
-        super().__enter__()
-        self._scope_token = _scope.set(self)
+        self._token = _scope.set(self)
 
     def __exit__(self, *_: object) -> None:
         self.job = None
-        _scope.reset(self._scope_token)
-        super().__exit__()
+        _scope.reset(self._token)
 
 
-def find_parent() -> Parent | None:
+def find_parent() -> RunningJob | None:
     """Return the innermost running job, or None. A task that is called directly is not a job."""
     # The thread's own job comes first. It may run code in an older context, such as that of a shared asyncio.Runner.
     if not has_context_stacks() and (running := find_running_request()):
@@ -58,10 +55,10 @@ def find_parent() -> Parent | None:
     return scope.job if scope else None
 
 
-def _describe(task: Task, request: object) -> Parent:
+def _describe(task: Task, request: object) -> RunningJob:
     """Return the job of a request. Custom headers are its attributes in protocol 2, and a nested dict in protocol 1."""
     fields = vars(request)
-    return Parent(unwrap_app(task.app), {**(fields.get("headers") or {}), **fields})
+    return RunningJob(unwrap_app(task.app), {**(fields.get("headers") or {}), **fields})
 
 
 def add_scopes_to_stock_worker() -> None:

@@ -113,3 +113,10 @@ def test_asynchronous_code_passes_the_tenant_on(app, start_worker, log, pool, st
         app.send_task(task, headers={"fair_key": "acme"})
     lines = log.wait(6 if stock else 9)
     assert [line for line in lines if not line.endswith(": acme acme")] == []
+
+
+def test_a_block_that_a_signal_receiver_opens_covers_the_job(app, start_worker, log, stock):
+    app.conf.strategies_fair_share = True
+    start_worker(project="tests.publishing.threads_project", stock=stock)
+    app.send_task("in_block", headers={"fair_key": "acme"})
+    assert log.wait(1) == ["block: bolt bolt"]

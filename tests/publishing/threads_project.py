@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack
 
 from asgiref.sync import async_to_sync, sync_to_async
+from celery import signals
 
-from celery_strategies import current_tenant, publish
+from celery_strategies import current_tenant, publish, tenant
 from tests.support.project import app, write
 
 
@@ -34,3 +36,22 @@ def ordinary():
 @app.task(name="coroutine")
 async def coroutine():
     await publish_children("coroutine")
+
+
+@app.task(name="in_block")
+def in_block():
+    publish_child("block")
+
+
+blocks = ExitStack()
+
+
+@signals.task_prerun.connect
+def enter_block(task, **_):
+    if task.name == "in_block":
+        blocks.enter_context(tenant("bolt"))
+
+
+@signals.task_postrun.connect
+def exit_block(**_):
+    blocks.close()
