@@ -175,8 +175,7 @@ def _read_forwarding(wrapper: Callable[..., object]) -> Forwarding:
     if any(passed[: len(received)] != received for passed in direct + indirect):
         return Forwarding.CHANGES
     if definition.args.vararg and _is_assigned(name := definition.args.vararg.arg, nodes):
-        is_shifted = sum(_count_added(node, name) for node in nodes) != 0
-        return Forwarding.CHANGES if is_shifted else Forwarding.UNKNOWN
+        return Forwarding.CHANGES if _shifts(definition, name) else Forwarding.UNKNOWN
     return Forwarding.KEEPS if direct else Forwarding.UNKNOWN
 
 
@@ -188,35 +187,28 @@ def _is_assigned(name: str, nodes: Iterable[ast.AST]) -> bool:
     )
 
 
-def _count_added(node: ast.AST, name: str) -> int:
-    """Return how many items a piece of code visibly adds at the front of the variable *name*, or minus those it takes.
-
-    The pieces of ``args = [load(args[0]), *args[1:]]`` add up to 0.
-    """
+def _shifts(node: ast.AST, name: str) -> bool:
+    """Return whether some code visibly takes items from the front of the variable *name*, or puts items there."""
     if not any(isinstance(part, ast.Name) and part.id == name for part in ast.walk(node)):
-        return 0
+        return False
     match node:
-        # As in `args[1:]`.
-        case ast.Subscript(slice=ast.Slice(lower=ast.Constant(int(count)), upper=None)):
-            return -count
-        # As in `schema, *rest = args`.
-        case ast.Assign(targets=[ast.Tuple([*taken, ast.Starred()])]):
-            return -len(taken)
-        # As in `args.pop(0)` or `del args[0]`.
-        case ast.Call(ast.Attribute(attr="pop"), [ast.Constant(0)]) | ast.Delete([ast.Subscript()]):
-            return -1
-        # As in `args.insert(0, session)`.
-        case ast.Call(ast.Attribute(ast.Name(owner), "insert")) if owner == name:
-            return 1
-        # As in `args = (session, *args)` or `args = [session] + list(args)`.
-        case ast.Assign(
-            [ast.Name(target)],
-            ast.Tuple([*added, ast.Starred()])
-            | ast.List([*added, ast.Starred()])
-            | ast.BinOp(ast.Tuple(added) | ast.List(added)),
-        ) if target == name:
-            return len(added)
-    return 0
+        # `(session, *args)` shifts, but `[load(args[0]), *args[1:]]` replaces as many items as it leaves out.
+        case (
+            ast.List([*first, ast.Starred(rest)])
+            | ast.Tuple([*first, ast.Starred(rest)])
+            | ast.BinOp(ast.List(first) | ast.Tuple(first), ast.Add(), rest)
+        ):
+            tail = f"{name}[{len(first)}:]" if first else name
+            return ast.unparse(rest) not in (tail, f"list({tail})", f"tuple({tail})")
+        # As in `args[1:]`, `schema, *rest = args`, `args.pop(0)` and `del args[0]`.
+        case (
+            ast.Subscript(slice=ast.Slice(lower=ast.expr()))
+            | ast.Assign([ast.List() | ast.Tuple()], ast.Name())
+            | ast.Attribute(ast.Name(), "pop" | "insert")
+            | ast.Delete()
+        ):
+            return True
+    return any(_shifts(child, name) for child in ast.iter_child_nodes(node))
 
 
 def _parse(function: FunctionType) -> ast.FunctionDef | ast.AsyncFunctionDef | None:

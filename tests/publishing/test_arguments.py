@@ -271,8 +271,8 @@ def create_base(tmp_path, statement):
         "args = [load(argument) for argument in args]",
         "args = [load(args[0]), *args[1:]]",
         "args = (load(args[0]),) + args[1:]",
-        "first, *rest = args; args = (load(first), *rest)",
-        "args = list(args); args.insert(0, load(args.pop(0)))",
+        "args = tuple([load(args[0]), load(args[1])] + list(args[2:]))",
+        "args = [*args]; args[0] = kwargs.pop('customer', args[0])",
         "args, kwargs = load_all(args, kwargs)",
     ],
 )
@@ -295,7 +295,10 @@ def test_a_wrapper_that_converts_arguments_keeps_the_tenant(
     [
         "args = args[1:]",
         "schema, args = args[0], tuple(args)[1:]",
+        "args = args[self.skipped :]",
+        "args = args[1:]; args = (*args, *self.defaults)",
         "schema, *args = args",
+        "[schema, *rest] = args; args = rest",
         "rest = args[1:]; args = rest",
         "args = list(args); schema = args.pop(0)",
         "args = list(args); del args[0]",
