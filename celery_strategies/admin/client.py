@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
-from functools import cached_property, wraps
+from functools import wraps
 from itertools import islice
 from types import EllipsisType
 from typing import Any, TypeVar, cast
@@ -173,6 +173,7 @@ class Client:
         if not isinstance(actor, Actor | None):
             raise TypeError(f"actor = {actor!r}: must be a user name")
         self._given_app = app
+        self._connected_app: Celery | None = None
         self.actor = actor or Actor.for_current_user()
         #: By process id, because a child must not use its parent's connection.
         self._stores: dict[int, PartitionStore] = {}
@@ -185,10 +186,10 @@ class Client:
     def __exit__(self, *exc_info: object) -> None:
         self.close()
 
-    @cached_property
+    @property
     def app(self) -> Celery:
-        """The app. A proxy such as `current_app` is resolved on first use, by when an app factory has run."""
-        return unwrap_app(self._given_app)
+        """The app. A proxy such as `current_app` is resolved when the client connects, and so after an app factory."""
+        return self._connected_app or unwrap_app(self._given_app)
 
     @property
     def store(self) -> PartitionStore:
@@ -196,6 +197,7 @@ class Client:
         if (store := self._stores.get(os.getpid())) is None:
             self._tenant_header = read_settings(self.app.conf)[0].tenant_header
             new = open_broker(self.app)
+            self._connected_app = self.app
             new.connection.retry_stale = True
             if (store := self._stores.setdefault(os.getpid(), new)) is not new:
                 new.close()  # Another thread was first.
@@ -203,9 +205,8 @@ class Client:
 
     def close(self) -> None:
         """Disconnect. The next call connects again."""
-        vars(self).pop(
-            "app", None
-        )  # A proxy may stand for another app by then, as in the next test.
+        # A proxy may stand for another app by then, as in the next test.
+        self._connected_app = None
         if store := self._stores.pop(os.getpid(), None):
             store.partitions.close()
 

@@ -10,7 +10,7 @@ from celery.local import Proxy
 from django.utils.functional import SimpleLazyObject
 from werkzeug.local import LocalProxy
 
-from celery_strategies import Client, current_tenant, setup
+from celery_strategies import Client, ImproperlyConfigured, current_tenant, setup
 from celery_strategies.topics import EventBus
 from celery_strategies.upstream.app import unwrap_app
 from celery_strategies.web import create_app
@@ -35,13 +35,22 @@ def test_any_librarys_proxy_is_unwrapped(app, proxy):
     assert unwrap_app(proxy(lambda: app)) is unwrap_app(app) is app
 
 
-def test_a_client_may_be_created_before_its_app_and_keeps_that_in_other_threads(app, send):
+def test_a_client_may_be_created_before_its_app(app, send):
     apps = []
     send("a")
-    with Client(Proxy(apps.pop)) as client:
+    with Client(Proxy(lambda: apps[0])) as client:
         apps.append(app)
         assert client.get_backlog("jobs").total == 1
-        assert call_in_thread(client.cancel, client.list_jobs().jobs[0].id).changed == 1
+
+
+def test_a_client_keeps_the_app_with_which_it_has_connected(current, send):
+    send("a", task_id="a")
+    with Client(current) as client:
+        # That thread has Celery's fallback app.
+        with pytest.raises(ImproperlyConfigured):
+            call_in_thread(client.get_backlog, "jobs")
+        assert client.get_backlog("jobs").total == 1
+        assert call_in_thread(client.cancel, "a").changed == 1
 
 
 def test_the_dashboard_keeps_its_app_in_the_threads_of_a_server(current, send):
