@@ -103,12 +103,17 @@ class DetachedJob:
         hostname: str,
         envelope: Envelope,
         event_dispatcher: EventDispatcher | None = None,
+        *,
+        is_verified: bool = False,
     ) -> None:
         """Build the request from the envelope, without running it.
 
+        *is_verified* says that a slot of this worker has decoded the body. Only then may the app's decoder be bypassed,
+        since that also checks a signature.
+
         Raises:
             KeyError: The task is unknown.
-            DecodeError: The body cannot be decoded, and is not JSON either.
+            DecodeError: The body cannot be decoded.
         """
         #: Whether Celery has rejected the message and asked for its redelivery.
         self.should_requeue = False
@@ -116,7 +121,8 @@ class DetachedJob:
         self.failure: ExceptionDetails | None = None
         message = build_message(envelope, self)
         message.accept = prepare_accept_content(app.conf.accept_content)
-        _decode_leniently(message)
+        if is_verified:
+            _decode_leniently(message)
         body, headers, decoded, utc = to_protocol_2(message)
         task = app.tasks[headers["task"]]
         self.request: Request = symbol_by_name(task.Request)(

@@ -111,9 +111,8 @@ class ScheduledJobs:
         """Return a job's entry, or None if this worker could not run the job."""
         try:
             request = DetachedJob(self._app, self._context.info.name, envelope).request
-        except (
-            Exception
-        ) as error:  # Its task may be unknown, or the message may be malformed in any way.
+        except Exception as error:
+            # Its task may be unknown, or the message may be malformed in any way.
             logger.debug("inspect scheduled leaves out a job: %r", error)
             return None
         return {

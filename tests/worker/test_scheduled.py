@@ -86,5 +86,6 @@ def test_a_bad_message_hides_no_other_job(app, redis, start_busy_worker, send):
     redis.client.lpush("jobs", "not JSON", '{"headers": {"eta": "2999-01-01T00:00:00"}}')
     app.send_task("unknown", countdown=100)
     send("pickled", countdown=100, serializer="pickle")
+    app.send_task("work", ["undecodable", {"__type__": "unknown", "__value__": 1}], countdown=100)
     send("reminder", countdown=100)
     assert list_scheduled(worker) == ["reminder"]

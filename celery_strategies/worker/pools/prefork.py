@@ -179,7 +179,9 @@ class ProcessPool(SlotPool[Child]):
             envelope["properties"]["delivery_tag"] = DeliveryTag(
                 self.context.worker_id, child.index, job_id
             ).encode()
-            job = DetachedJob(self.app, self.context.info.name, envelope, self.event_dispatcher)
+            job = DetachedJob(
+                self.app, self.context.info.name, envelope, self.event_dispatcher, is_verified=True
+            )
             job.request.time_start = child.state.started_at
             job.request.worker_pid = child.process.pid
             job.request.acknowledged = not job.request.task.acks_late
