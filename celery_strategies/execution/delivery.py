@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -184,18 +184,19 @@ class TaskDelivery(Delivery):
         """Whether the task has settled a cost that Redis has not confirmed."""
         return bool(self.limits and self.real_costs) and self.real_costs != self.sent_costs
 
-    def read_body(self, *, has_private_tasks: bool) -> None:
-        """Note what is needed of the body after the run. Call this before the run.
+    def note_signatures(self, private_tasks: Set[str]) -> None:
+        """Note which tasks the body names, for the end of the job. Call this before the run.
 
         The task and Celery's tracer may change the decoded body. Decoding it again would run the app's code, which
         can fail by then: for example, the job may have deleted a row that the decoder reads.
         """
         body: Any = self.message.payload
         embed = body if isinstance(body, dict) else body[2]
-        if isinstance(embed, dict) and any(steps := list(map(embed.get, EMBEDDED_FIELDS))):
-            self.later_tasks = set(find_task_names(steps))
-        if has_private_tasks:
-            self._should_keep_failed = should_keep_failed(self.request.task, self.message)
+        if isinstance(embed, dict) and any(map(embed.get, EMBEDDED_FIELDS)):
+            self.later_tasks = set(find_task_names([embed.get(name) for name in EMBEDDED_FIELDS]))
+        self._should_keep_failed = should_keep_failed(
+            self.request.task, self.message, private_tasks
+        )
 
     # Running the job
 

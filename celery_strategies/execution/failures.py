@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from contextlib import suppress
 from datetime import timezone
 from typing import Any, Literal
@@ -152,18 +152,18 @@ def get_private_tasks(app: Celery) -> set[str]:
     }
 
 
-def should_keep_failed(task: Task, message: Message) -> bool:
+def should_keep_failed(task: Task, message: Message, private_tasks: Set[str]) -> bool:
     """Return whether a job is kept after it has run and failed.
 
-    It is not if its task has ``keep_failed=False``, or if its verified *message* has a signature of such a task.
-    A later step of a chain is one example: its arguments are in the message of each step before it.
+    It is not if its task has ``keep_failed=False``, or if its verified *message* has a signature of one of the
+    *private_tasks*, which have that option. A later step of a chain is one example: its arguments are in the message of
+    each step before it.
 
     Call this before the job runs, or with another copy of its message. A run may change the decoded body.
     """
-    opted_out = get_private_tasks(task.app)
-    if not opted_out or task.name in opted_out:
-        return not opted_out
-    return opted_out.isdisjoint(find_task_names(message.payload))
+    if not getattr(task, "keep_failed", True):
+        return False
+    return not private_tasks or private_tasks.isdisjoint(find_task_names(message.payload))
 
 
 def find_task_names(payload: Any) -> Iterator[str]:
@@ -192,7 +192,11 @@ def report_failure(
         return Disposal.KEEP
     message, request = verified
     task = app.tasks.get(request.task)
-    is_sensitive = task is not None and report.started and not should_keep_failed(task, message)
+    is_sensitive = (
+        task is not None
+        and report.started
+        and not should_keep_failed(task, message, get_private_tasks(app))
+    )
     disposal = Disposal.DELETE_ARGUMENTS if is_sensitive else Disposal.KEEP
     backend: Any = (task or app).backend
     state = backend.get_state(request.id) if stores_results(backend) else states.PENDING

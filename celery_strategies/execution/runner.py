@@ -231,7 +231,7 @@ class TaskRunner(Consumer):
         with self._rebuild_lock:
             # The registry is copied, because pool_restart may be importing tasks in another thread.
             tasks = self.app.tasks.copy()
-            self._has_private_tasks = bool(get_private_tasks(self.app))
+            self._private_tasks = get_private_tasks(self.app)
             self.strategies = {name: self._build_handler(task) for name, task in tasks.items()}
             self.handle_message = self.create_task_handler()
 
@@ -425,7 +425,7 @@ class TaskRunner(Consumer):
             content_type = None
         delivery = get_task_delivery(message)
         delivery.request = request
-        delivery.read_body(has_private_tasks=self._has_private_tasks)
+        delivery.note_signatures(self._private_tasks)
         if delivery.expires:
             cast("dict[str, object]", fields)["expires"] = delivery.expires
         limits = self.time_limits

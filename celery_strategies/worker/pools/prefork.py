@@ -41,6 +41,7 @@ from celery_strategies.execution.cancellation import call_after_return, end_late
 from celery_strategies.execution.failures import (
     capture_exception,
     describe_failure,
+    get_private_tasks,
     record_events,
     should_keep_failed,
 )
@@ -387,7 +388,10 @@ class ProcessPool(SlotPool[Child]):
         elif not job.request.acknowledged:
             super().on_job_lost(tag)
         elif job.failure:
-            with_arguments = should_keep_failed(job.request.task, job.request.message)
+            private_tasks = get_private_tasks(self.app)
+            with_arguments = should_keep_failed(
+                job.request.task, job.request.message, private_tasks
+            )
             store.keep_failed(
                 tag, job.failure, child.state.stats_entry, with_arguments=with_arguments
             )
