@@ -23,7 +23,7 @@ from tests.support.waiting import wait_until
 
 #: Each command, with a part of its output.
 COMMANDS = {
-    "status": "celery",
+    "status": "tour@test",
     # The statistics of these two may be five seconds late.
     "tasks": "",
     "tenants": "",
@@ -52,7 +52,9 @@ NEED_HEADERS = {
 }
 RETRY = {"jobs retry failure --force": "1 job retried"}
 #: These need the worker to have stopped.
-LAST_COMMANDS = {"rollback": "celery", "remove-data --force": "key"}
+LAST_COMMANDS = {"rollback": "1 job moved", "remove-data --force": "Deleted"}
+#: With these outputs, a command also exits with an error.
+ERRORS = ("No job was recorded", "1 job skipped")
 #: The pages of each server, with a part of their text.
 PAGES = {
     "web --arguments": {
@@ -93,6 +95,8 @@ def run_commands(module: str, commands: dict[str, str]) -> None:
                 call(module, command)
             except ClickException as error:
                 print(error.message)
+                if not expected.startswith(ERRORS):
+                    note("problem", command, error.message)
             except Exception:
                 note("problem", command, traceback.format_exc(-3))
                 continue

@@ -138,6 +138,9 @@ class Tour:
         def tidy(name):
             note("job", name, current_tenant())
 
+        options["resumable"] = (
+            True  # A worker then compares the arguments of a retry with those of its job.
+        )
         for function in (report, charge, unique(reindex)):
             self.define_task(self.decorate(function), name=function.__name__, **HOOKS, **options)
         for function in (follow, unique(tidy)):
