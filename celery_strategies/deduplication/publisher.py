@@ -222,7 +222,8 @@ class _Publisher:
     def _identify_tenant(self, headers: Mapping[str, object]) -> list[str | None]:
         """Return the part of the key that depends on the tenant and the group.
 
-        The calls of two tenants must never have the same one. One tenant would get the other's result.
+        If either is unknown, calls that may be those of two tenants get different values. One tenant could otherwise
+        get another's result. All calls that are known to have no tenant get the same value.
         """
         names = _get_tenant_headers(self._app)
         is_in_doubt = IN_DOUBT_HEADER in headers

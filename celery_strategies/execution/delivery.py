@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -184,7 +184,7 @@ class TaskDelivery(Delivery):
         """Whether the task has settled a cost that Redis has not confirmed."""
         return bool(self.limits and self.real_costs) and self.real_costs != self.sent_costs
 
-    def note_signatures(self, private_tasks: Set[str]) -> None:
+    def note_signatures(self, private_tasks: set[str]) -> None:
         """Note which tasks the body names, for the end of the job. Call this before the run.
 
         The task and Celery's tracer may change the decoded body. Decoding it again would run the app's code, which

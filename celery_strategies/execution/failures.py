@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Set
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timezone
 from typing import Any, Literal
@@ -152,7 +152,7 @@ def get_private_tasks(app: Celery) -> set[str]:
     }
 
 
-def should_keep_failed(task: Task, message: Message, private_tasks: Set[str]) -> bool:
+def should_keep_failed(task: Task, message: Message, private_tasks: set[str]) -> bool:
     """Return whether a job is kept after it has run and failed.
 
     It is not if its task has ``keep_failed=False``, or if its verified *message* has a signature of one of the

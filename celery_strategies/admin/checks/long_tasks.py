@@ -120,6 +120,7 @@ def _check_period(
     for name in usage.tasks.keys() & app.tasks.keys():
         if has_limits(app.tasks[name], settings.limits):
             short.pop(name, None)  # It may have waited for its limit.
+        # The route is looked up last, because that may call a router function of the app.
         if harmless and name in long and get_task_queue(app.tasks[name]) in harmless:
             del long[name]  # It has been moved since.
     of_long = Stats.add_up(long.values())
