@@ -46,11 +46,10 @@ CHECKPOINT_PROPERTY = "strategies_checkpoint"
 REDELIVERED_AT_FIELD = "redelivered_at_ms"
 #: The header of a job whose tenant headers were copied from an earlier job, and so may be out of date.
 INHERITED_HEADER = "fair_inherited"
-#: The header of a job whose tenant or group is unknown because of an error, and of the jobs that would inherit it. Its
-#: value is random, and joins the keys of unique jobs. So only the jobs that descend from one such error can be equal.
+#: The header of a job whose tenant or group is unknown, and of the jobs that would inherit it. Unique jobs are equal
+#: only if they have the same value. That is the last known name, such as "acme", or after an error a random one.
 UNRESOLVED_HEADER = "fair_unresolved"
-#: The header of a job whose tenant or group may be one of its positional arguments. No job inherits it. Its value joins
-#: the job's unique key: "acme" if a job of that tenant has published it, and "" if a web process has.
+#: The header of a job whose tenant or group may be one of its own positional arguments. No job inherits it.
 IN_DOUBT_HEADER = "fair_in_doubt"
 #: The message property that counts how often operators have retried a job.
 OPERATOR_RETRIES_PROPERTY = "operator_retries"

@@ -223,15 +223,14 @@ class _Publisher:
         """Return the part of the key that depends on the tenant and the group.
 
         If either is unknown, calls that may be those of two tenants get different values. One tenant could otherwise
-        get another's result. All calls that are known to have no tenant get the same value.
+        get another's result.
         """
         names = _get_tenant_headers(self._app)
-        is_in_doubt = IN_DOUBT_HEADER in headers
         # The default key has all arguments, and so also the one that names the tenant. Another key may lack that.
-        if names is None or (is_in_doubt and self._declaration.key):
+        if names is None or (IN_DOUBT_HEADER in headers and self._declaration.key):
             return [self._token]
-        if is_in_doubt or UNRESOLVED_HEADER in headers:
-            return [str(headers.get(name)) for name in (*names, UNRESOLVED_HEADER, IN_DOUBT_HEADER)]
+        if UNRESOLVED_HEADER in headers:
+            return [str(headers.get(name)) for name in (*names, UNRESOLVED_HEADER)]
         tenant, group = (
             None if headers.get(name) is None else str(headers[name]) for name in names
         )

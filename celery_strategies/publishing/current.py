@@ -75,8 +75,10 @@ def current_tenant() -> str | None:
     if value is not None:
         return parse_tenant_name(value)
     parent = find_parent()
-    # A job with this header is queued under its parent's tenant, but may have been meant for another.
-    if parent is None or parent.headers.get(UNRESOLVED_HEADER):
+    if parent is None or parent.has_ended:
+        return None
+    # Such a job may be queued under its parent's tenant, but have been meant for another.
+    if parent.headers.get(UNRESOLVED_HEADER):
         return None
     if parent.app not in _tenant_headers:
         _tenant_headers[parent.app] = read_settings(parent.app.conf)[0].fair_key_header

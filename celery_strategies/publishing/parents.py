@@ -20,6 +20,8 @@ class RunningJob(NamedTuple):
 
     app: Celery
     headers: Mapping[str, object]
+    #: True only for code that has outlived the job, with a copy of its context.
+    has_ended: bool = False
 
 
 _scope: ContextVar[JobScope | None] = ContextVar("job_scope", default=None)
@@ -28,8 +30,8 @@ _scope: ContextVar[JobScope | None] = ContextVar("job_scope", default=None)
 class JobScope:
     """A context manager in which a job runs.
 
-    A thread or a coroutine may keep a copy of the context and go on to work for other jobs. So the end of the scope
-    takes the job away from all copies.
+    A thread or a coroutine may keep a copy of the context and go on to work for other jobs. So all copies see the
+    end of the scope.
 
     Args:
         job: None for code that belongs to no job, although a job has started it.
@@ -42,12 +44,12 @@ class JobScope:
         self._token = _scope.set(self)
 
     def __exit__(self, *_: object) -> None:
-        self.job = None
+        self.job = self.job and self.job._replace(has_ended=True)
         _scope.reset(self._token)
 
 
 def find_parent() -> RunningJob | None:
-    """Return the innermost running job, or None. A task that is called directly is not a job."""
+    """Return the innermost job of the caller, or None. A task that is called directly is not a job."""
     # The thread's own job comes first. It may run code in an older context, such as that of a shared asyncio.Runner.
     if not has_context_stacks() and (running := find_running_request()):
         return _describe(*running)

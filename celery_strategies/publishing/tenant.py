@@ -173,6 +173,11 @@ class HeaderSpec(NamedTuple):
         selected[UNRESOLVED_HEADER] = headers.get(UNRESOLVED_HEADER)
         return {name: value for name, value in selected.items() if value is not None}
 
+    def reduce_to_mark(self, inherited: Headers) -> Headers:
+        """Return the headers of a job that must not inherit a name, nor be taken for the job of another name."""
+        origin = inherited.get(UNRESOLVED_HEADER) or inherited.get(self.name_header)
+        return {UNRESOLVED_HEADER: origin} if origin else {}
+
     def mark_inherited(self, headers: Headers) -> Headers:
         """Return a tenant's headers for a later job, whose copy of the concurrency must not replace a newer one."""
         has_tenant = self.kind == "tenant" and self.name_header in headers
@@ -249,8 +254,7 @@ def resolve_headers(
     inherited = spec.select_inherited(parent) | mark
     if job.unknown_arguments:
         # The job may be another tenant's than its parent, and a cancel of the parent's tenant must not take it.
-        parent_name = inherited.get(UNRESOLVED_HEADER) or inherited.get(spec.name_header, "")
-        return Resolution({IN_DOUBT_HEADER: parent_name})
+        return Resolution({**spec.reduce_to_mark(inherited), IN_DOUBT_HEADER: True})
     if spec.concurrency_header in job.headers:
         # The job has a limit of its own, so that limit is not out of date.
         return Resolution(inherited)
@@ -440,5 +444,8 @@ def _validate_concurrency(concurrency: object) -> int | str:
 
 def get_parent_headers(spec: HeaderSpec) -> Headers:
     """Return the tenant or group headers that the running job passes on, or an empty dict."""
-    parent = find_parent()
-    return spec.select_inherited(parent.headers) if parent else {}
+    if (parent := find_parent()) is None:
+        return {}
+    inherited = spec.select_inherited(parent.headers)
+    # Code that outlives its job may be working for that job's tenant, or by now for any other.
+    return spec.reduce_to_mark(inherited) if parent.has_ended else inherited

@@ -209,7 +209,9 @@ def test_the_jobs_that_such_a_job_publishes_are_not_in_doubt(app, broker, shifte
     def start(customer):
         return refer.apply([1]).result
 
-    assert start.apply(["acme"]).get() == refer.apply([1]).get() == tidy.delay().id
+    assert refer.apply([1]).get() == tidy.delay().id
+    first, second, other = (start.apply([customer]).get() for customer in ("acme", "acme", "bolt"))
+    assert first == second != other
     shifted.apply_async([1], link_error=tidy.si())
     [errback] = broker.get_messages()[-1].embed["errbacks"]
     assert "headers" not in errback["options"]

@@ -8,7 +8,7 @@ from contextvars import copy_context
 
 import pytest
 
-from celery_strategies import NO_TENANT, current_tenant, tenant
+from celery_strategies import NO_TENANT, current_tenant, tenant, unique
 from celery_strategies.execution.coroutines import event_loop
 
 
@@ -74,6 +74,18 @@ def test_a_context_that_outlives_its_job_has_no_tenant(run, look, seen):
     run(lambda: contexts.append(copy_context()), "acme")
     run(lambda: call_in_thread(contexts[0], look), "bolt")
     assert seen == [(None, None)]
+
+
+def test_such_contexts_of_two_tenants_publish_no_duplicates_of_each_other(app, run):
+    @app.task(shared=False)
+    @unique
+    def reindex(): ...
+
+    contexts = []
+    for name in ("acme", "acme", "bolt"):
+        run(lambda: contexts.append(copy_context()), name)
+    first, second, other = (call_in_thread(context, reindex.delay).id for context in contexts)
+    assert first == second != other
 
 
 @pytest.mark.parametrize(("name", "expected"), [("bolt", "bolt"), (NO_TENANT, None)])
