@@ -200,12 +200,14 @@ def _shifts(node: ast.AST, name: str) -> bool:
         ):
             tail = f"{name}[{len(first)}:]" if first else name
             return ast.unparse(rest) not in (tail, f"list({tail})", f"tuple({tail})")
-        # As in `args[1:]`, `schema, *rest = args`, `args.pop(0)` and `del args[0]`.
+        # A false alarm costs only a warning, whereas a missed shift would give a wrong tenant.
         case (
-            ast.Subscript(slice=ast.Slice(lower=ast.expr()))
-            | ast.Assign([ast.List() | ast.Tuple()], ast.Name())
-            | ast.Attribute(ast.Name(), "pop" | "insert")
+            ast.Subscript(slice=ast.Slice(lower=ast.expr()))  # As in `args[1:]`.
+            | ast.Assign([ast.List() | ast.Tuple()], ast.Name())  # As in `schema, *rest = args`.
+            | ast.BinOp(right=ast.Name() | ast.Call())  # As in `prefix + args`.
+            | ast.Attribute(ast.Name(), "insert" | "pop" | "remove")
             | ast.Delete()
+            | ast.comprehension(ifs=[_, *_])
         ):
             return True
     return any(_shifts(child, name) for child in ast.iter_child_nodes(node))
