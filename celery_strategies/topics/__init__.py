@@ -20,7 +20,7 @@ from celery_strategies.publishing.tenant import call_resolver, mark_unresolved
 from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict
 from celery_strategies.settings import Settings
 from celery_strategies.topics.store import Subscription, SubscriptionStore
-from celery_strategies.upstream.app import has_queue_selection, unwrap_app
+from celery_strategies.upstream.app import has_queue_selection, unwrap_created_app
 
 if TYPE_CHECKING:
     from celery.worker.consumer import Consumer
@@ -72,7 +72,7 @@ class EventBus:
     """
 
     def __init__(self, app: Celery) -> None:
-        self.app = unwrap_app(app)
+        self.app = unwrap_created_app(app)
         self.app.steps["consumer"].add(DeclareSubscriptions)
 
     def on(

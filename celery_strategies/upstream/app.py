@@ -44,6 +44,12 @@ def unwrap_app(app: Any) -> Celery:
     return app.set_current.__self__
 
 
+def unwrap_created_app(app: Any) -> Celery:
+    """Unwrap an app, unless it is Celery's fallback app. A factory may then have yet to create the project's own."""
+    unwrapped = unwrap_app(app)
+    return app if unwrapped.main == "default" else unwrapped
+
+
 def find_running_request() -> tuple[Task, object] | None:
     """Return the task and the request of the innermost job in ``task_stack``. A direct call of a task is not a job."""
     for task in reversed(task_stack.stack):

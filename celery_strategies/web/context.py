@@ -15,7 +15,7 @@ from celery_strategies.admin.checks.doctor import Checker
 from celery_strategies.admin.formatting import format_time
 from celery_strategies.admin.internal import Finding
 from celery_strategies.admin.snapshot import Snapshot
-from celery_strategies.upstream.app import unwrap_app
+from celery_strategies.upstream.app import unwrap_created_app
 from celery_strategies.web.cache import Cache
 
 T = TypeVar("T")
@@ -26,7 +26,7 @@ class Dashboard:
 
     def __init__(self, app: Celery) -> None:
         # Now, because `current_app` may be another app in the threads of the server.
-        self.app = unwrap_app(app)
+        self.app = unwrap_created_app(app)
         self.reader = Client(self.app)
         self.checker = Checker(self.app)
         #: A search by id may read every message, so only one runs at a time.

@@ -69,6 +69,17 @@ def test_an_event_bus_keeps_its_app_in_other_threads(current, redis):
     assert redis.client.llen("billing") == 1
 
 
+def test_a_dashboard_and_a_bus_may_be_created_before_the_app(app, send):
+    send("a", task_id="waiting-job")
+    with Celery("default", set_as_current=False) as fallback:
+        apps = [fallback]
+        proxy = Proxy(lambda: apps[-1])
+        dashboard, bus = create_app(proxy, authenticator=lambda _: "alice"), EventBus(proxy)
+        apps.append(app)
+        assert "waiting-job" in dashboard.test_client().get("/jobs").text
+        assert bus.publish("orders.created") == []
+
+
 def test_setup_concerns_the_app_that_was_current_then(app, current):
     setup(current)
     with Celery("other") as other:
