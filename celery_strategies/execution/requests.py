@@ -6,7 +6,7 @@ The main process builds such a request on demand: for remote control, a time lim
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from celery import Celery
@@ -80,10 +80,11 @@ def to_protocol_2(message: Message) -> tuple[Any, Any, bool, bool]:
     return message.body, message.headers, False, True
 
 
-def _decode_leniently(message: Message) -> None:
+def decode_leniently(message: Message) -> None:
     """Decode a body. If the app's decoder raises, decode it as plain JSON, which leaves the app's own types encoded.
 
     A decoder may read a row that the running job has deleted. Its errbacks are still published with the right values.
+    Use this only for a body that a slot of this worker has decoded, since a decoder may also check a signature.
     """
     try:
         message.decode()
@@ -92,6 +93,14 @@ def _decode_leniently(message: Message) -> None:
             upstream.set_payload(message, json.loads(message.body or ""))
         except ValueError:
             raise error from None
+
+
+def decode_for_reply(message: Message) -> None:
+    """Decode a body that is only shown in a reply. In JSON, the app's own types stay encoded, as the reply has them."""
+    if message.content_type == "application/json" and message.content_type in (
+        message.accept or ()
+    ):
+        upstream.set_payload(message, json.loads(message.body or ""))
 
 
 class DetachedJob:
@@ -104,12 +113,9 @@ class DetachedJob:
         envelope: Envelope,
         event_dispatcher: EventDispatcher | None = None,
         *,
-        is_verified: bool = False,
+        decode: Callable[[Message], None],
     ) -> None:
-        """Build the request from the envelope, without running it.
-
-        *is_verified* says that a slot of this worker has decoded the body. Only then may the app's decoder be bypassed,
-        since that also checks a signature.
+        """Build the request from the envelope, without running it. *decode* may decode the body in Celery's place.
 
         Raises:
             KeyError: The task is unknown.
@@ -121,8 +127,7 @@ class DetachedJob:
         self.failure: ExceptionDetails | None = None
         message = build_message(envelope, self)
         message.accept = prepare_accept_content(app.conf.accept_content)
-        if is_verified:
-            _decode_leniently(message)
+        decode(message)
         body, headers, decoded, utc = to_protocol_2(message)
         task = app.tasks[headers["task"]]
         self.request: Request = symbol_by_name(task.Request)(

@@ -20,16 +20,18 @@ from celery_strategies.broker.models.messages import get_section, parse_time
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader, StoredJob, parse_envelope
 from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.execution.requests import DetachedJob
+from celery_strategies.execution.requests import DetachedJob, decode_for_reply
 
 logger = get_logger(__name__)
 
 #: The priority of ETA entries in a stock worker's timer.
 ETA_TIMER_PRIORITY = 6
 #: How many jobs the answer lists, and about how many bytes of messages are read for that. A worker's queues may have
-#: millions, and the main process answers nothing else meanwhile. The search of their fronts has the same two bounds.
+#: millions, and the main process answers nothing else meanwhile.
 MAX_JOBS = 1000
 MAX_BYTES = 10_000_000
+#: About how many bytes are read from the fronts of the queues, where most jobs have no ETA.
+MAX_FRONT_BYTES = 2_000_000
 
 
 class ScheduledJobs:
@@ -38,7 +40,7 @@ class ScheduledJobs:
     def __init__(self, app: Celery, context: WorkerContext) -> None:
         self._app = app
         self._context = context
-        #: The entries of the last answer. An app's decoder may read its database, so it should see each job only once.
+        #: The entries of the last answer. A body that is not JSON needs the app's decoder, which should see it only once.
         self._entries: dict[str, dict[str, object] | None] = {}
         self._has_warned = False
 
@@ -82,7 +84,7 @@ class ScheduledJobs:
         found = defaultdict(list)
         now = time.time()
         for queue in queues:
-            remaining = MAX_BYTES / len(queues)
+            remaining = MAX_FRONT_BYTES / len(queues)
             for job in self._read_front(queue, math.ceil(MAX_JOBS / len(queues))):
                 if _get_eta(envelope := parse_envelope(job.raw)) > now:
                     found[queue.name].append(envelope)
@@ -109,8 +111,9 @@ class ScheduledJobs:
 
     def _build_entry(self, envelope: Envelope) -> dict[str, object] | None:
         """Return a job's entry, or None if this worker could not run the job."""
+        name = self._context.info.name
         try:
-            request = DetachedJob(self._app, self._context.info.name, envelope).request
+            request = DetachedJob(self._app, name, envelope, decode=decode_for_reply).request
         except Exception as error:
             # Its task may be unknown, or the message may be malformed in any way.
             logger.debug("inspect scheduled leaves out a job: %r", error)

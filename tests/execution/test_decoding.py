@@ -33,6 +33,16 @@ def decoded(monkeypatch):
 
 
 @pytest.fixture
+def reversed_json(app):
+    """A serializer whose bodies are not JSON."""
+    app.conf.accept_content = ["json", "text/reversed"]
+    encode, decode = (lambda body: json.dumps(body)[::-1]), (lambda text: json.loads(text[::-1]))
+    register("reversed", encode, decode, "text/reversed")
+    yield
+    unregister("reversed")
+
+
+@pytest.fixture
 def use(app):
     @app.task(name="use", shared=False)
     def use(row, fail=False):
@@ -62,14 +72,18 @@ def test_a_scheduled_job_is_decoded_when_it_is_due(clock, make_worker, decoded, 
     assert decoded == ["a"]
 
 
-def test_inspect_scheduled_decodes_a_job_once(make_worker, decoded, use):
-    use.apply_async([Row("a")], countdown=60)
+@pytest.mark.parametrize(("serializer", "expected"), [("json", []), ("reversed", ["a"])])
+@pytest.mark.usefixtures("reversed_json")
+def test_inspect_scheduled_decodes_a_job_at_most_once(
+    make_worker, decoded, use, serializer, expected
+):
+    use.apply_async([Row("a")], countdown=60, serializer=serializer)
     worker = make_worker()
     for _ in range(3):
         [entry] = worker.control("scheduled")
-        assert entry["request"]["args"] == [Row("a")]
         worker.drain()
-    assert decoded == ["a"]
+    assert decoded == expected
+    assert json.loads(json.dumps(entry))["request"]["args"] == [Row("a")]
 
 
 @pytest.mark.parametrize(("new_name", "states"), [("a", [None, 1]), ("b", [None, None])])
@@ -109,14 +123,11 @@ class TestInTheMainProcess:
     """The main process of a prefork worker reads a job's message only after the job has started."""
 
     @pytest.fixture
-    def worker(self, app, start_worker, tmp_path):
+    def worker(self, app, start_worker, tmp_path, reversed_json):
         for name in ("order", "customer"):
             (tmp_path / name).touch()
         app.conf.task_ignore_result = False
-        app.conf.accept_content = ["json", "text/reversed"]
-        register("reversed", lambda body: json.dumps(body)[::-1], None, "text/reversed")
-        yield start_worker(project="tests.execution.rows_project", slots=2)
-        unregister("reversed")
+        return start_worker(project="tests.execution.rows_project", slots=2)
 
     @staticmethod
     def erase(app, then, **options):

@@ -356,11 +356,12 @@ BEHAVIOUR = {
         "With prefork they run in the child, unless that has died. The main process then builds a second request."
     ),
     "A decoder with side effects, such as one that reads a database": different(
-        "A slot decodes a job before it starts, and each time that it has waited for a limit. "
-        "`inspect scheduled` decodes it once in each worker, and commands that cancel, retry or explain it do too. "
-        "With prefork, the main process decodes it again after its start. If that raises, the main process gets the "
-        "body as plain JSON. If the body is not JSON, the job is missing from `inspect active`, "
-        "and cannot be terminated."
+        "A slot decodes a job before it starts, and each time that it has waited for a limit. A job with an ETA is not "
+        "decoded until it is due, so a wrong signature is only noticed then. Commands that cancel, retry or explain a "
+        "job decode it too. With prefork, the main process decodes a job again after its start. If that raises, the "
+        "main process reads the body as plain JSON, so `on_failure` gets a dict in place of your object. If the body "
+        "is not JSON, remote control cannot see the job. If its process then dies, the job is kept as failed, but its "
+        "state is not stored, and its errbacks are not called."
     ),
     "A task with its own `Strategy`, as in celery-batches": different(
         "It needs a stock worker, and its jobs stay queued for one. Reported at startup. "

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from celery_strategies.broker.store import Store
+from tests.execution.test_unverified import CALL, forge
+from tests.support import signing
 
 
 def list_scheduled(worker):
@@ -86,6 +90,14 @@ def test_a_bad_message_hides_no_other_job(app, redis, start_busy_worker, send):
     redis.client.lpush("jobs", "not JSON", '{"headers": {"eta": "2999-01-01T00:00:00"}}')
     app.send_task("unknown", countdown=100)
     send("pickled", countdown=100, serializer="pickle")
-    app.send_task("work", ["undecodable", {"__type__": "unknown", "__value__": 1}], countdown=100)
     send("reminder", countdown=100)
     assert list_scheduled(worker) == ["reminder"]
+
+
+def test_a_job_with_a_wrong_signature_is_not_listed(app, redis, make_worker):
+    app.conf.update(signing.SETTINGS, imports=[signing.__name__])
+    headers = {"eta": "2999-01-01T00:00:00+00:00"}
+    for content_type in (signing.CONTENT_TYPE, "application/json"):
+        redis.client.lpush("jobs", forge(content_type, content_type, json.dumps(CALL), headers))
+    app.send_task("work", ["honest"], countdown=100, serializer="signed")
+    assert list_scheduled(make_worker()) == ["honest"]

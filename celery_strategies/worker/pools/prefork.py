@@ -46,7 +46,7 @@ from celery_strategies.execution.failures import (
     should_keep_failed,
 )
 from celery_strategies.execution.overrides import lost_job_properties
-from celery_strategies.execution.requests import DetachedJob
+from celery_strategies.execution.requests import DetachedJob, decode_leniently
 from celery_strategies.features import get_features
 from celery_strategies.ipc.table import Phase
 from celery_strategies.publishing.workflows import inherit_workflow
@@ -181,7 +181,11 @@ class ProcessPool(SlotPool[Child]):
                 self.context.worker_id, child.index, job_id
             ).encode()
             job = DetachedJob(
-                self.app, self.context.info.name, envelope, self.event_dispatcher, is_verified=True
+                self.app,
+                self.context.info.name,
+                envelope,
+                self.event_dispatcher,
+                decode=decode_leniently,
             )
             job.request.time_start = child.state.started_at
             job.request.worker_pid = child.process.pid
