@@ -40,7 +40,7 @@ class ScheduledJobs:
     def __init__(self, app: Celery, context: WorkerContext) -> None:
         self._app = app
         self._context = context
-        #: The entries of the last answer. A body that is not JSON needs the app's decoder, which should see it only once.
+        #: The entries of the last answer, so that the app's decoder sees a body that is not JSON only once.
         self._entries: dict[str, dict[str, object] | None] = {}
         self._has_warned = False
 
