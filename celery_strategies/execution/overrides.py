@@ -155,9 +155,8 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
             return send_task(name, *args, **{**options, **inherited})
         options = _annotate_retry(delivery, name, options)
         if name == delivery.request.type:
-            options.update(
-                delivery.hooks.get_retry_properties(*_select_arguments(*args, **options))
-            )
+            task_args, task_kwargs = _select_arguments(*args, **options)
+            options.update(delivery.hooks.get_retry_properties(task_args, task_kwargs))
         publish = partial(delivery.publish_retry, partial(send_task, name, *args, **options))
         if defer_retry(publish):
             return None  # Task.retry() ignores the result.

@@ -97,9 +97,8 @@ def decode_leniently(message: Message) -> None:
 
 def decode_for_reply(message: Message) -> None:
     """Decode a body that is only shown in a reply. In JSON, the app's own types stay encoded, as the reply has them."""
-    if message.content_type == "application/json" and message.content_type in (
-        message.accept or ()
-    ):
+    is_accepted = message.content_type in (message.accept or ())
+    if is_accepted and message.content_type == "application/json":
         upstream.set_payload(message, json.loads(message.body or ""))
 
 
