@@ -356,12 +356,11 @@ BEHAVIOUR = {
         "With prefork they run in the child, unless that has died. The main process then builds a second request."
     ),
     "A decoder with side effects, such as one that reads a database": different(
-        "A slot decodes a job before it starts, and each time that it has waited for a limit. A job with an ETA is not "
-        "decoded until it is due, so a wrong signature is only noticed then. Commands that cancel, retry or explain a "
-        "job decode it too. With prefork, the main process decodes a job again after its start. If that raises, the "
-        "main process reads the body as plain JSON, so `on_failure` gets a dict in place of your object. If the body "
-        "is not JSON, remote control cannot see the job. If its process then dies, the job is kept as failed, but its "
-        "state is not stored, and its errbacks are not called."
+        "It runs before a job starts, after each wait for a limit, and in commands that cancel, retry or explain the "
+        "job. A slot does not decode a job before its ETA, so a wrong signature is only noticed then. With prefork, "
+        "the decoder also runs in the main process, while the job runs. If the decoder raises there, the body is read "
+        "as plain JSON, and `on_failure` gets a dict in place of your object. If the body is not JSON, remote control "
+        "cannot see the job. Should its process die, that job is kept as failed, but gets no result and no errback."
     ),
     "A task with its own `Strategy`, as in celery-batches": different(
         "It needs a stock worker, and its jobs stay queued for one. Reported at startup. "
