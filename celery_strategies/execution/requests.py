@@ -112,7 +112,7 @@ class DetachedJob:
         envelope: Envelope,
         event_dispatcher: EventDispatcher | None = None,
         *,
-        decode: Callable[[Message], None],
+        decode: Callable[[Message], object] = Message.decode,
     ) -> None:
         """Build the request from the envelope, without running it. *decode* may decode the body in Celery's place.
 
