@@ -237,6 +237,8 @@ class PageRunner:
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
+                # A test run that a script has started in the background ignores Ctrl-C, and would pass that on.
+                preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # noqa: PLW1509
             )
 
     def stop(self, process: subprocess.Popen[bytes]) -> None:
