@@ -30,8 +30,8 @@ _scope: ContextVar[JobScope | None] = ContextVar("job_scope", default=None)
 class JobScope:
     """A context manager in which a job runs.
 
-    A thread or a coroutine may keep a copy of the context and go on to work for other jobs. So all copies see the
-    end of the scope.
+    A thread or a coroutine may keep a copy of the context and go on to work for other jobs. So when the scope
+    ends, the job is marked as ended in all copies.
 
     Args:
         job: None for code that belongs to no job, although a job has started it.

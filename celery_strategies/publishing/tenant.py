@@ -174,7 +174,10 @@ class HeaderSpec(NamedTuple):
         return {name: value for name, value in selected.items() if value is not None}
 
     def reduce_to_mark(self, inherited: Headers) -> Headers:
-        """Return the headers of a job that must not inherit a name, nor be taken for the job of another name."""
+        """Return the headers of a job that does not inherit its parent's tenant or group.
+
+        They only say where the job comes from. So ``@unique`` never drops a call from acme's job for one from bolt's.
+        """
         origin = inherited.get(UNRESOLVED_HEADER) or inherited.get(self.name_header)
         return {UNRESOLVED_HEADER: origin} if origin else {}
 
