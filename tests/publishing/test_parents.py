@@ -76,11 +76,18 @@ def test_a_context_that_outlives_its_job_has_no_tenant(run, look, seen):
     assert seen == [(None, None)]
 
 
-def test_such_contexts_of_two_tenants_publish_no_duplicates_of_each_other(app, run):
+@pytest.fixture
+def reindex(app):
+    """Request this before ``run``. A worker that starts before a process's first unique task does not deduplicate."""
+
     @app.task(shared=False)
     @unique
     def reindex(): ...
 
+    return reindex
+
+
+def test_such_contexts_of_two_tenants_publish_no_duplicates_of_each_other(reindex, run):
     contexts = []
     for name in ("acme", "acme", "bolt"):
         run(lambda: contexts.append(copy_context()), name)
