@@ -2,6 +2,8 @@
 
 ``python -m tests.broker.deployments 0 1000`` runs a range of seeds. It describes each deployment in which a light
 tenant waits much longer than on stock Celery, and counts those in which one waits much less.
+
+From the seed 100000 on, the light tenants have also been active before the load.
 """
 
 from __future__ import annotations
@@ -35,6 +37,8 @@ DURATION, END = 100, 200
 LONG = 20
 #: One in this many deployments has a steady crowd.
 CROWD_EVERY = 5
+#: From this seed on, light tenants have used the idle slots before the load.
+FIRST_ACTIVE_SEED = 100_000
 
 
 class Job(NamedTuple):
@@ -89,6 +93,9 @@ def draw_deployment(seed: int) -> Deployment:
             _add_load(deployment, rng, f"load{number}", rng.choice(queues), slots)
     for number in range(rng.randint(3, 8)):
         _add_light_tenant(deployment, rng, f"light{number}", rng.choice(queues))
+    if seed >= FIRST_ACTIVE_SEED:
+        for job in {job.watched: job for job in deployment.jobs if job.watched}.values():
+            _add_earlier_activity(deployment, rng, job, slots)
     deployment.jobs.sort(key=lambda job: job.published_at)
     return deployment
 
@@ -154,6 +161,24 @@ def _add_light_tenant(deployment: Deployment, rng: Random, name: str, queue: str
     traits = {"known": is_known, "no tenant": is_anonymous, "one long job": has_long_job}
     label = f"{name} ({', '.join([queue, f'{run_time} s', *filter(traits.get, traits)])})"
     deployment.jobs += [Job(time, tenant, run_time, queue, label) for time in times]
+
+
+def _add_earlier_activity(deployment: Deployment, rng: Random, job: Job, slots: int) -> None:
+    """Add more jobs like one of a light tenant, before the load. A backlog may still be waiting when that begins."""
+    kind = rng.choice(["nothing", "single jobs", "bursts", "a backlog"])
+    start = rng.uniform(-600, -200)
+    if kind == "single jobs":
+        times = [start + 4 * number for number in range(rng.randint(10, 40))]
+    elif kind == "bursts":
+        times = [start + 20 * number for number in range(rng.randint(2, 5))] * slots
+    elif kind == "a backlog":
+        times = [rng.choice([start, rng.uniform(-10, 0)])] * rng.randint(20, 60)
+    else:
+        return
+    deployment.description.append(
+        f"{job.tenant or 'no tenant'} has had {kind} from {times[0]:.0f} s: {len(times)} jobs"
+    )
+    deployment.jobs += [job._replace(published_at=time, watched=None) for time in times]
 
 
 class Broker(Protocol):

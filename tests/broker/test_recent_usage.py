@@ -38,10 +38,10 @@ def test_a_quiet_tenant_does_not_wait_for_the_round_to_end(fleet, run, weight):
 
 @pytest.mark.parametrize("weight", [0.01, 1, 100])
 def test_the_credit_ends_after_a_few_jobs(fleet, run, weight):
-    fleet.publish(f"a*60:{weight}")
-    run(30)
+    fleet.publish(f"a*60:{weight} c*60:{weight}")
+    run(60)
     fleet.publish(f"b*30:{weight}")
-    assert run(CREDIT_JOBS + 6) == "b" * CREDIT_JOBS + "bababa"
+    assert run(CREDIT_JOBS + 7) == "b" * CREDIT_JOBS + "bacbacb"
 
 
 def test_publishing_one_job_at_a_time_does_not_renew_the_credit(fleet, run):

@@ -11,20 +11,17 @@ local wait_lists = require_lazily('wait_lists')
 
 local settlement = {}
 
--- One in this many jobs that do not start is still charged to its tenant. Otherwise a tenant with a huge number of
--- scheduled, throttled or expired jobs would keep its turn until the slots had worked through all of them.
+-- While other tenants wait, one in this many jobs that do not start is still charged. Otherwise a tenant with a huge
+-- number of scheduled, throttled or expired jobs would keep its turn until the slots had worked through all of them.
 local UNSTARTED_JOBS_PER_TURN = 100
 
 -- Give a tenant back the turn that a fetch charged, in the queue and on the wait list of the job's task limit. Clears
 -- `reservation.stride`, so that release() does not refund or charge it again.
 local function refund_turn(reservation)
-  local queue = reservation.queue
-  local priority = reservation.priority
-  local stride = reservation.stride
-  local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
-  fair_share.adjust(queue, priority, tenant, -stride)
+  local _, throttled_by = ids.parse_subqueue(reservation.subqueue)
+  fair_share.refund(reservation)
   if throttled_by then
-    wait_lists.shift(queue, priority, reservation.subqueue, -1)
+    wait_lists.shift(reservation.queue, reservation.priority, reservation.subqueue, -1)
   end
   reservation.stride = nil
 end
@@ -32,7 +29,8 @@ end
 -- Release a reserved job's limits and its hold on a single-active queue, and settle its tenant's charge.
 local function release_holds(reservation, started)
   if reservation.stride and not started then
-    if call('HINCRBY', keys.state(reservation.queue), 'unstarted', 1) % UNSTARTED_JOBS_PER_TURN ~= 0 then
+    local count = call('HINCRBY', keys.state(reservation.queue), 'unstarted', 1)
+    if count % UNSTARTED_JOBS_PER_TURN ~= 0 or not fair_share.keeps_others_waiting(reservation) then
       refund_turn(reservation)
     end
   end
