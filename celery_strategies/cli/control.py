@@ -208,8 +208,8 @@ def _describe_removal(result: RemovalResult) -> str:
 def retention(client: Client, auto_size: bool, force: bool, as_json: bool, **values: float) -> None:
     """Show or change how many failed jobs are kept.
 
-    The tenant with the most failed jobs loses its oldest first. Jobs that have never started have a memory budget of
-    their own.
+    The oldest are dropped first, but a tenant that has over a quarter of them loses its own. Jobs that have never
+    started have a memory budget of their own.
     """
     changes: dict[str, Any] = {name: int(value) for name, value in values.items()}
     if auto_size and "megabytes" in changes:

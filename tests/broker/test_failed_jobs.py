@@ -261,7 +261,9 @@ def test_the_tenant_with_the_most_failed_jobs_gives_way_first(
     fail(fleet, flood, "x" * size, queue)
     assert get_kept(fleet, queue)[0].endswith(flood.replace("*", ""))
     fail(fleet, "t*1")
-    assert get_kept(fleet)[0].count("t") == 21
+    # At the limit of 22 jobs, the flood keeps a quarter of them.
+    has_little_room = retention.max_jobs == 22 and queue == "jobs"
+    assert get_kept(fleet)[0].count("t") == (17 if has_little_room else 21)
 
 
 def test_the_number_of_jobs_decides_at_the_limit_on_their_number(fleet: Fleet):
@@ -278,7 +280,55 @@ def test_among_many_small_tenants_the_oldest_job_goes(fleet: Fleet):
     fail(fleet, " ".join(f"t{number}-*1" for number in range(300)))
     fail(fleet, "a*9")
     kept = get_kept(fleet)[0].split()
-    assert (kept[0], kept[-4:]) == ("t3-1", ["t299-1", "a7", "a8", "a9"])
+    assert (kept[0], kept[-10:]) == ("t9-1", ["t299-1", *(f"a{number}" for number in range(1, 10))])
+
+
+@pytest.mark.parametrize("queue_count", [1, 8])
+@pytest.mark.parametrize(
+    "incident",
+    ["acme*24", "-*24", " ".join(f"new{number}-*2" for number in range(12))],
+    ids=["one tenant", "no tenant", "many tenants"],
+)
+def test_an_incident_is_kept_in_place_of_a_month_of_everyday_failures(
+    fleet: Fleet, clock, queue_count, incident
+):
+    """The budget holds about 110 jobs. Then a hostile tenant fails, and erases only the oldest quarter of those."""
+    queues = [f"q{number}" for number in range(queue_count)]
+    fleet.store.set_retention(Retention(max_bytes=175_000), [])
+    for queue in queues:
+        fleet.store.set_queue_options(queue, FAIR)
+
+    def list_kept() -> list[str]:
+        return [name for queue in queues for name in get_kept(fleet, queue)[0].split()]
+
+    for day in range(29):
+        for number in range(8):
+            fail(fleet, f"old{(8 * day + number) % 50}-*1", queue=queues[number % queue_count])
+        clock.advance(86_400)
+        fleet.heartbeat("worker")
+    assert 100 < len(list_kept()) < 120
+    fail(fleet, incident, queue="q0")
+    todays = {name for name in list_kept() if not name.startswith("old")}
+    assert len(todays) == 24
+
+    before = list_kept()
+    for queue in queues:
+        fail(fleet, f"hostile*{160 // queue_count}", queue=queue)
+    fail(fleet, "hostile*3", "x" * 100_000, queues[-1])
+    others = {name for name in list_kept() if not name.startswith("hostile")}
+    assert todays <= others
+    assert len(others) >= 0.72 * len(before)
+
+
+def test_an_app_without_tenants_loses_the_oldest_failures_of_all_its_queues(fleet: Fleet, clock):
+    queues = [f"q{number}" for number in range(8)]
+    fleet.store.set_retention(Retention(max_bytes=175_000), [])
+    for _ in range(20):
+        for queue in queues:
+            fail(fleet, "old*1", queue=queue)
+        clock.advance(1)
+    fail(fleet, "new*24", queue="q0")
+    assert get_kept(fleet, "q0")[0].count("new") == 24
 
 
 @pytest.mark.parametrize(

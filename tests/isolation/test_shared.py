@@ -89,4 +89,4 @@ def test_an_active_tenant_has_a_history_among_many_quiet_ones(app, make_worker, 
     worker.drain()
     send("a b c d e f g", tenant="acme")
     worker.drain()
-    assert len(Client(app).list_jobs(JobSelector(tenant="acme")).jobs) == 5
+    assert len(Client(app).list_jobs(JobSelector(tenant="acme")).jobs) == 7

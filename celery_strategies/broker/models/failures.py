@@ -67,7 +67,7 @@ class ExceptionDetails(NamedTuple):
 
 
 class Retention(NamedTuple):
-    """How many failed jobs are kept. Only jobs that have run count, and the tenant with the most loses its oldest.
+    """How many failed jobs are kept. Only jobs that have run count, and the oldest are dropped first.
 
     Attributes:
         max_jobs: The number of jobs in each queue. 0 keeps none.

@@ -1,5 +1,5 @@
--- Each tenant's share of a queue's finished jobs. When there are too many, the tenant with the most loses its oldest,
--- so that a flood erases only its own traces. See _retention.lua for the kinds of jobs.
+-- Each tenant's share of a queue's finished jobs. When there are too many, a tenant with a large share loses its
+-- oldest, so that a flood mostly erases its own traces. See _retention.lua for the kinds of jobs.
 --
 -- For each kind and unit, a queue has a sorted set of tenants. The unit is 'jobs' or 'bytes', as in the limits.
 local jobs = require('jobs')
@@ -8,9 +8,11 @@ local holdings = {}
 
 -- The last unit of a kind decides when its memory is used up. The jobs of the history are all about equally small.
 local UNITS = { history = { 'jobs' }, evictable = { 'jobs', 'bytes' }, protected = { 'bytes' } }
--- If no tenant has more than this part, the oldest job goes, whoever has it. Otherwise thousands of tenants would keep
--- one stale job each, and an active one could not even keep the steps of its latest chain.
-local SMALL_SHARE = { history = 0.1, evictable = 0.01, protected = 0.01 }
+-- If no tenant has more than this part, the oldest job goes, whoever has it. Otherwise the month-old failures of many
+-- tenants would push out today's incident of one. In return, a flood can erase this part of the others' jobs.
+local SMALL_SHARE = 0.25
+-- A queue with more than this part of the failed jobs loses its own, so that a storm there spares the other queues.
+local LARGE_QUEUE_SHARE = 0.5
 local HISTORY_STATES = { models.RecordState.SUCCEEDED, models.RecordState.CANCELLED, models.RecordState.EXPIRED }
 
 -- Return the unit in which tenants are compared when the jobs of a kind take too much memory.
@@ -112,8 +114,18 @@ local function find_leaders(queues, kind, unit)
   return leaders
 end
 
--- Return the oldest job of the tenant with the most in some queues, from the queue where it has most. Returns nil if
--- the oldest job of the first queue should go: that tenant has only a small share of the `total`, or is alone.
+-- Return those of some queues whose oldest jobs compete for being dropped. That is all of them, or only the `largest`
+-- if its `amount` is a large share of the `total`. The history always shrinks in its largest queue, so that a queue
+-- with few jobs keeps its own.
+function holdings.select_queues(queues, kind, largest, amount, total)
+  if kind ~= 'history' and amount <= LARGE_QUEUE_SHARE * total then
+    return queues
+  end
+  return { largest }
+end
+
+-- Return the oldest job of the tenant with the most in some queues: see select_queues(). Returns nil if the tenant does
+-- not matter, because it has only a small share of the `total`, or is alone.
 function holdings.find_oldest_of_largest(queues, kind, unit, total)
   local leaders = find_leaders(queues, kind, unit)
   local largest = leaders[1]
@@ -126,14 +138,19 @@ function holdings.find_oldest_of_largest(queues, kind, unit, total)
     end
   end
   local is_alone = #queues == 1 and largest.sum == total
-  if is_alone or largest.sum <= math.max(1, SMALL_SHARE[kind] * total) then
+  if is_alone or largest.sum <= math.max(1, SMALL_SHARE * total) then
     return nil
   end
-  local job = find_oldest(largest.queue, kind, largest.tenant)
-  if not job then
-    call('ZREM', keys.kept(largest.queue, kind, unit), largest.tenant)
+  local oldest = nil
+  for _, queue in ipairs(holdings.select_queues(queues, kind, largest.queue, largest.amount, total)) do
+    local job = find_oldest(queue, kind, largest.tenant)
+    if not job then
+      call('ZREM', keys.kept(queue, kind, unit), largest.tenant)
+    elseif not oldest or job.member < oldest.member then
+      oldest = job
+    end
   end
-  return job
+  return oldest
 end
 
 return holdings

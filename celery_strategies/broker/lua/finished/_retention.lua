@@ -9,7 +9,7 @@
 --   3. An operator can set the budget of evictable jobs. That of protected jobs follows it only upward.
 --   4. Finished jobs yield to waiting ones. If Redis is nearly full, the history and then evictable jobs go until
 --      it no longer is. Protected jobs go last, and only as far as they exceed the default budget.
--- Whichever limit is exceeded, apart from the age, the tenant with the most loses its oldest job: see _holdings.lua.
+-- Whichever limit is exceeded, apart from the age, _holdings.lua decides whose oldest job goes.
 --
 -- A queue's state hash has the payload bytes of each kind. For each kind, one sorted set has the estimated memory of
 -- each queue, and under the member TOTAL their sum, negated so that it sorts first.
@@ -142,14 +142,26 @@ function retention.is_too_old(member)
   return clock.now_ms - jobs.parse_member(member) > get_limits().max_age_ms
 end
 
--- Return the queue and the member of the job that some queues lose first. Among tenants with small shares, that is the
--- oldest of the first queue. See holdings.find_oldest_of_largest().
+-- Return the queue and the member of the job that some queues lose first. The largest queue is the first of them.
+-- Among tenants with small shares, the oldest job goes. See holdings.find_oldest_of_largest().
 function retention.choose(queues, kind, unit, total)
   local job = holdings.find_oldest_of_largest(queues, kind, unit, total)
   if job then
     return job.queue, job.member
   end
-  return queues[1], call('ZRANGE', retention.get_set(queues[1], kind), '0', '0')[1] or ''
+  if #queues > 1 then
+    local bytes = tonumber(call('ZSCORE', keys.kept_bytes(kind), queues[1]))
+    queues = holdings.select_queues(queues, kind, queues[1], bytes, total)
+  end
+  local oldest_queue, oldest
+  for _, queue in ipairs(queues) do
+    local member = call('ZRANGE', retention.get_set(queue, kind), '0', '0')[1] or ''
+    if not oldest or member < oldest then
+      oldest_queue = queue
+      oldest = member
+    end
+  end
+  return oldest_queue, oldest
 end
 
 -- If a queue has too many jobs of one kind, or its oldest is too old, return the member of the one to drop. `max_jobs`
