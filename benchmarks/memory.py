@@ -3,6 +3,7 @@
 small     a job with short arguments
 medium    a job with 3 kB of arguments
 large     a job with 100 kB of arguments
+foreign   a job with short arguments, from a client in another language
 
 A stock worker has no sorted jobs, and keeps a scheduled one in Kombu's hash `unacked`. These are sizes, so the machine
 need not be quiet.
@@ -11,8 +12,12 @@ need not be quiet.
 from __future__ import annotations
 
 import argparse
+import base64
+import json
 import time
+import uuid
 from contextlib import closing
+from datetime import datetime, timedelta, timezone
 from typing import Any
 
 from celery import Celery
@@ -27,6 +32,7 @@ SIZES = {
     "small": ("short arguments", 10, 5000),
     "medium": ("3 kB of arguments", 3000, 3000),
     "large": ("100 kB of arguments", 100_000, 300),
+    "foreign": ("short, from another language", 10, 5000),
 }
 NAMES = tuple(SIZES)
 HEADER = (
@@ -40,7 +46,28 @@ HEADER = (
 )
 
 
-def measure(size: int, count: int, *, stock: bool) -> list[float]:
+def build_foreign_message(argument: str, queue: str, countdown: int | None) -> str:
+    """Return a message with only the fields that a worker needs, as a client in JavaScript would write it."""
+    task_id = str(uuid.uuid4())
+    headers = {"lang": "js", "task": "retrying_job", "id": task_id}
+    if countdown:
+        headers["eta"] = (datetime.now(timezone.utc) + timedelta(seconds=countdown)).isoformat()
+    envelope = {
+        "body": base64.b64encode(json.dumps([[argument], {}, {}]).encode()).decode(),
+        "content-type": "application/json",
+        "content-encoding": "utf-8",
+        "headers": headers,
+        "properties": {
+            "correlation_id": task_id,
+            "body_encoding": "base64",
+            "delivery_info": {"exchange": "", "routing_key": queue},
+            "delivery_tag": str(uuid.uuid4()),
+        },
+    }
+    return json.dumps(envelope, separators=(",", ":"))
+
+
+def measure(size: int, count: int, *, stock: bool, is_foreign: bool) -> list[float]:
     """Return the bytes of a job, for the columns of ``HEADER`` that belong to stock Celery or to this package."""
     with run_redis() as server, Celery(broker=server.url, set_as_current=False) as app:
         client: Any = server.client
@@ -56,7 +83,10 @@ def measure(size: int, count: int, *, stock: bool) -> list[float]:
         def add_jobs(number: int, queue: str, countdown: int | None = None) -> float:
             before = get_bytes()
             for _ in range(number):
-                app.send_task("retrying_job", ["x" * size], queue=queue, countdown=countdown)
+                if is_foreign:
+                    client.lpush(queue, build_foreign_message("x" * size, queue, countdown))
+                else:
+                    app.send_task("retrying_job", ["x" * size], queue=queue, countdown=countdown)
             wait_until(lambda: not client.exists("jobs"), "the worker has taken the jobs", 600)
             return (get_bytes() - before) / number
 
@@ -89,7 +119,11 @@ def run(args: argparse.Namespace) -> None:
     rows = []
     for name in args.names or NAMES:
         title, size, count = SIZES[name]
-        figures = measure(size, count, stock=True) + measure(size, count, stock=False)
+        figures = [
+            figure
+            for stock in (True, False)
+            for figure in measure(size, count, stock=stock, is_foreign=name == "foreign")
+        ]
         rows.append((title, *(f"{round(figure, -1):,.0f}" for figure in figures)))
     table = format_table(HEADER, rows)
     print(table)

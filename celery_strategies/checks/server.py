@@ -78,7 +78,7 @@ def check_failed_budget(store: Store) -> Iterator[Finding]:
         reason = "refuses INFO in scripts" if "maxmemory" in info else "hides its maxmemory"
         message = (
             f"Redis {reason}, so failed jobs get {FALLBACK_FAILED_BYTES / 10**6:g} MB whatever its size, "
-            "and do not make room when it is nearly full"
+            "and workers cannot tell when it is nearly full"
         )
         hint = (
             "give them about a tenth of your plan with `celery strategies retention --megabytes N`"

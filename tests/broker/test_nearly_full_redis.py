@@ -12,8 +12,10 @@ from celery_strategies import Client, JobSelector, setup
 from celery_strategies.admin.checks.doctor import run_checks
 from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import LimitId, QueueOptions, RecordState, TaskLimit
+from celery_strategies.resumable.models import Competition
+from celery_strategies.resumable.store import save_checkpoint
 from celery_strategies.settings import LimitRule
-from tests.broker.fleet import FAIR, KEYS, Fleet
+from tests.broker.fleet import FAIR, KEYS, Fleet, build_message
 
 pytestmark = pytest.mark.slow
 
@@ -97,6 +99,98 @@ def test_sorting_frees_memory_and_lets_a_quiet_tenant_pass(fleet: Fleet, flood, 
     assert "quiet1" in fleet.fetch(2, "a")
     assert get_share(fleet) < 0.85
     assert fleet.client.info("stats")["evicted_keys"] == 0
+
+
+@pytest.fixture
+def flood_from_another_language(fleet: Fleet):
+    """Like ``flood``, with small messages that lack Celery's phrases. Return their ids."""
+
+    def flood(share, priority=0, tenant="flood"):
+        names = []
+        while get_share(fleet) < share:
+            batch = [f"{uuid.uuid4()}" for _ in range(50)]
+            messages = (build_message(name, tenant) for name in batch)
+            fleet.client.lpush(KEYS.kombu_list("jobs", priority), *messages)
+            names += batch
+        return names
+
+    fleet.store.set_queue_options("jobs", FAIR)
+    return flood
+
+
+def test_messages_that_sorting_would_double_wait_for_room(
+    fleet: Fleet, flood_from_another_language
+):
+    names = flood_from_another_language(0.78)
+    fleet.classify()
+    assert 0.79 < get_share(fleet) < 0.83
+    slot = fleet.slot()
+    assert [slot.fetch() for _ in range(1000)] == names[:1000]
+    assert get_share(fleet) < 0.83
+    fleet.client.config_set("maxmemory", 3 * MAXMEMORY)
+    fleet.classify()
+    assert not fleet.client.exists("jobs")
+
+
+def test_messages_that_grow_a_little_are_sorted_for_longer(fleet: Fleet, flood):
+    fleet.store.set_queue_options("jobs", FAIR)
+    flood(0.94, argsrepr="x" * 8500)
+    fleet.classify()
+    assert 0.945 < get_share(fleet) < 0.96
+    assert fleet.client.exists("jobs")
+
+
+def test_a_few_large_messages_do_not_hold_up_the_sorting_of_a_flood(fleet: Fleet, flood, build_job):
+    fleet.store.set_queue_options("jobs", FAIR)
+    fleet.client.lpush("jobs", *(build_job(argsrepr="x" * 8500) for _ in range(5)))
+    flood(0.9)
+    fleet.publish("quiet*1")
+    fleet.classify()
+    assert "quiet1" in fleet.fetch(2)
+
+
+@pytest.mark.parametrize("by", ["urgent jobs", "checkpoints"])
+def test_looking_at_a_backlog_does_not_sort_it(fleet: Fleet, flood_from_another_language, by):
+    fleet.publish("long*1", priority=9)
+    slot = fleet.slot()
+    slot.fetch()
+    flood_from_another_language(0.85, priority=9)
+    for number in range(1, 50):
+        if by == "urgent jobs":
+            fleet.publish("urgent*1")
+            assert slot.fetch() == f"urgent{number}"
+        else:
+            competition = Competition(1, slot.queues, slot.strategy)
+            save_checkpoint(fleet.store, slot.held.tag, number, "id", None, competition)
+    assert fleet.count_records() <= 2
+
+
+def test_an_idle_slot_finds_the_job_behind_messages_that_wait_for_room(
+    app, fleet: Fleet, flood_from_another_language
+):
+    store_results(fleet, lambda: get_share(fleet) > 0.85)
+    Client(app).pause(tenant="flood")
+    fleet.publish("flood*20 quiet*1")
+    slot, marker = fleet.slot(), KEYS.marker("jobs")
+    for _ in range(20):
+        fleet.client.delete(marker)
+        assert slot.fetch() is None
+        assert fleet.client.exists(marker), "no slot would look again"
+    assert slot.fetch() == "quiet1"
+
+
+def test_a_command_finds_the_messages_that_wait_for_room(
+    app, fleet: Fleet, flood_from_another_language
+):
+    def check_room(_):
+        assert get_share(fleet) < 0.9
+
+    fleet.heartbeat("worker", queues=("jobs",), slots=1)
+    fleet.publish("rare*2")
+    flood_from_another_language(0.78)
+    fleet.publish("rare*3")
+    assert Client(app).delete(JobSelector(tenant="rare"), on_progress=check_room).changed == 5
+    check_room(None)
 
 
 def test_a_paused_flood_holds_up_no_other_tenant(app, fleet: Fleet, flood):

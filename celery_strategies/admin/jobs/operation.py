@@ -267,9 +267,7 @@ class Operation:
 def _iter_editable(part: StoreSearch, queue: str) -> Iterator[list[Job]]:
     """Yield batches of a queue's selected waiting jobs, also of those that workers move meanwhile."""
     has_tenants = part.get_options(queue).tenant_header
-    is_sorted = has_tenants and part.has_consumers(queue)
-    if is_sorted:
-        _sort_by_tenant(part, queue)
+    is_sorted = has_tenants and part.has_consumers(queue) and _sort_by_tenant(part, queue)
     had_unsorted = not is_sorted and part.get_kombu_lists(queue)
     yield from part.iter_lists(queue, part.iter_subqueues(queue))
     if had_unsorted:
@@ -280,14 +278,17 @@ def _iter_editable(part: StoreSearch, queue: str) -> Iterator[list[Job]]:
     yield from part.iter_set_aside(queue)
 
 
-def _sort_by_tenant(part: StoreSearch, queue: str) -> None:
-    """Do now what a queue's workers would do during a search."""
+def _sort_by_tenant(part: StoreSearch, queue: str) -> bool:
+    """Do now what a queue's workers would do during a search. Return False if Redis may lack the room to finish."""
+    is_complete = True
     for job_list in part.get_kombu_lists(queue):
         remaining = job_list.length
         while remaining > 0:
             if not (moved := part.store.classify(None, QueueSpec(queue, (job_list.priority,)))):
+                is_complete = False
                 break
             remaining -= moved
+    return is_complete
 
 
 def describe_selector(selector: JobSelector) -> dict[str, object]:

@@ -212,7 +212,8 @@ class QueueOperations(BaseStore):
         Workers take turns at that. A command passes no *worker_id*, and does not wait for its turn.
 
         Returns:
-            The number of messages moved, or None if another worker is classifying this queue.
+            The number of messages moved, or None if another worker is classifying this queue. On a nearly full server,
+            it can be 0 although messages are left.
         """
         return self.run_script("classify", worker_id, queue.name, batch_size, *queue.priorities)
 

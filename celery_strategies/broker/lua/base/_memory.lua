@@ -14,6 +14,15 @@ function memory.read()
   return used - uncounted, maxmemory
 end
 
+-- Return the share of `maxmemory` that was in use when this call first asked. It is 0 if the server does not tell.
+function memory.get_used_share()
+  if not this_call.used_share then
+    local used, maxmemory = memory.read()
+    this_call.used_share = used and (maxmemory or 0) > 0 and used / maxmemory or 0
+  end
+  return this_call.used_share
+end
+
 -- Return how many records of a size in bytes fit into a share of `maxmemory`, but at least `min` and at most `max`.
 function memory.count_fitting(share, record_bytes, min, max)
   local _, maxmemory = memory.read()

@@ -12,6 +12,8 @@ local MARK = '\1'
 local TASK_ID_CODE = MARK .. '@'
 -- A larger message would shrink by only a few percent, and unpacking takes time for each byte.
 local MAX_PACKED_BYTES = 8000
+-- Celery writes this into every message of task protocol 2. Clients in other languages leave out the spaces or more.
+local CELERYS_PHRASE = ', "shadow": null, "eta": '
 
 -- In the order in which Celery writes them. A message may lack any. The codes are part of the data layout.
 local PHRASES = {
@@ -22,7 +24,7 @@ local PHRASES = {
   { '\1D', ', "content-encoding": "utf-8", "content-type": "application/json"' },
   { '\1E', ', "headers": {"lang": "py", "task": ' },
   { '\1F', ', "id": ' },
-  { '\1G', ', "shadow": null, "eta": ' },
+  { '\1G', CELERYS_PHRASE },
   { '\1H', ', "expires": null, "group": null, "group_index": null, "retries": ' },
   { '\1I', ', "timelimit": [null, null]' },
   { '\1J', ', "root_id": ' },
@@ -76,6 +78,11 @@ function packing.pack(message, task_id)
   end
   parts[#parts + 1] = message:sub(position)
   return table.concat(parts)
+end
+
+-- Return whether a message has the phrases that pack() replaces.
+function packing.has_phrases(message)
+  return message:find(CELERYS_PHRASE, 1, true) ~= nil
 end
 
 -- Reverse pack() or escape().

@@ -199,20 +199,27 @@ local function pop_eligible(queue, priority, options, tag)
   fair_share.mark_activated(queue)
 end
 
+-- Classify new messages of one priority, and return what classifier.classify() does. If Redis lacks room, this still
+-- takes one message if the slot would otherwise find no job.
+local function classify_for_slot(queue, priority, options, batch_size)
+  return require('classifier').classify(queue, priority, options, batch_size, function(moved)
+    return moved == 0 and not fair_share.has_eligible(queue, priority)
+  end)
+end
+
 -- Classify a bounded number of new messages, so that their tenants compete in this fetch. At most `count` of the
 -- lists have any. Returns whether it has classified only a part of some list.
 local function classify_new(queue, priorities, lists, options, count)
-  local classifier = require('classifier')
   local remaining = SMALL_BACKLOG
   local is_partial = false
   for i, list in ipairs(lists) do
     local length = commands.call_list('LLEN', list) or 0
     if length > 0 then
       local batch_size = length > remaining and MIN_CLASSIFIED or length
-      local moved = classifier.classify(queue, priorities:sub(i, i), options, batch_size)
+      local moved, has_put_off = classify_for_slot(queue, priorities:sub(i, i), options, batch_size)
       remaining = math.max(MIN_CLASSIFIED, remaining - moved)
       count = count - 1
-      is_partial = is_partial or moved > 0 and moved < length
+      is_partial = is_partial or has_put_off or moved > 0 and moved < length
       if count == 0 then
         break
       end

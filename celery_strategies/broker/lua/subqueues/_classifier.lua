@@ -4,7 +4,9 @@ local budget = require('budget')
 local cancelled_jobs = require_lazily('cancelled_jobs')
 local fair_share = require('fair_share')
 local jobs = require('jobs')
+local memory = require_lazily('memory')
 local messages = require('messages')
+local packing = require('packing')
 local queues = require('queues')
 local subqueues = require('subqueues')
 
@@ -14,6 +16,10 @@ local classifier = {}
 -- many large ones beyond its byte budget.
 local MAX_READ = 32
 local MAX_SMALL_BYTES = 10000
+-- Up to this size, packing one of Celery's messages saves more than its record takes.
+local MAX_SHRINKING_BYTES = 5000
+-- A larger one grows by up to a tenth. It is sorted until this share of `maxmemory` is in use.
+local MAX_SHARE_FOR_LARGE = 0.95
 
 -- Return the result of plans.read(). Loads that module only for a tenant's message that has the header.
 local function read_plan(tenant, envelope, options, earlier, is_due)
@@ -137,9 +143,17 @@ local function from_end(n)
   return ('-%d'):format(n)
 end
 
--- Add up to `limit` of the oldest messages of one of Kombu's lists to a batch, and return their number. Reads them in
--- chunks, which grow while the messages are small. Stops early when the byte budget is spent.
-local function fill_batch(batch, list, limit)
+-- Return whether Redis is too full for a message to be sorted. One that packing cannot shrink may double in size.
+local function lacks_room(message)
+  if not packing.has_phrases(message) then
+    return memory.get_used_share() > constants.NEARLY_FULL
+  end
+  return #message > MAX_SHRINKING_BYTES and memory.get_used_share() > MAX_SHARE_FOR_LARGE
+end
+
+-- Add up to `limit` of the oldest messages of one of Kombu's lists to a batch. Reads them in chunks, which grow while
+-- the messages are small. Stops early when the byte budget is spent. The rest is as for classify().
+local function fill_batch(batch, list, limit, is_needed)
   local count = 0
   local size = 1
   repeat
@@ -149,6 +163,9 @@ local function fill_batch(batch, list, limit)
     size = math.min(2 * size, MAX_READ)
     for i = #chunk, 1, -1 do -- The oldest message is the last.
       local message = chunk[i]
+      if lacks_room(message) and not (is_needed and is_needed(count)) then
+        return count, true
+      end
       add(batch, message)
       count = count + 1
       size = #message > MAX_SMALL_BYTES and 1 or size
@@ -162,20 +179,24 @@ local function fill_batch(batch, list, limit)
 end
 
 -- Move up to `batch_size` of the oldest messages from Kombu's list to the back of their tenants' subqueues. A retry
--- that returns to its job's ordered sequence goes to the front. Returns the number moved.
-function classifier.classify(queue, priority, options, batch_size)
+-- that returns to its job's ordered sequence goes to the front.
+--
+-- Stops at a message for which Redis lacks room, so that sorting does not fill a server in which the backlog fits. The
+-- optional function `is_needed` can insist on that message. It gets the number of messages moved so far.
+-- Returns that number, and true if it has stopped for lack of room.
+function classifier.classify(queue, priority, options, batch_size, is_needed)
   if batch_size <= 0 or not budget.has_remaining() then
     return 0
   end
   local source = keys.kombu_list(queue, priority)
   local batch = create_batch(queue, priority, options)
-  local count = fill_batch(batch, source, batch_size)
+  local count, has_put_off = fill_batch(batch, source, batch_size, is_needed)
   flush(batch)
   if count > 0 then
     commands.call_list('LTRIM', source, '0', from_end(count + 1))
     subqueues.adjust_size(queue, count - batch.cancelled)
   end
-  return count
+  return count, has_put_off
 end
 
 -- Put a job that has come due before its tenant's backlog, or behind that if its order matters. With `for_kombu`, or if

@@ -1,6 +1,7 @@
 -- Move a batch of a queue's new messages to their tenants' subqueues. One worker at a time does so, under a lease.
 -- ARGV: prefix, worker id (optional: a command needs no lease), queue, batch size, priority, ...
--- Returns: the number of messages moved, or nil if another worker holds the lease
+-- Returns: the number of messages moved, or nil if another worker holds the lease. On a nearly full server, it can be 0
+--   although messages are left.
 -- Safe to repeat: each call moves the next batch.
 local classifier = require('classifier')
 local queues = require('queues')

@@ -14,5 +14,8 @@ local options = reservation and reservation.ordered and queues.get_options(reser
 if not options or queues.is_rolled_back(reservation.queue) then
   return { 0, 0 }
 end
-local moved = classifier.classify(reservation.queue, reservation.priority, options, BATCH_SIZE)
+-- The order of the sequence depends on this, so it goes on even if Redis is nearly full.
+local moved = classifier.classify(reservation.queue, reservation.priority, options, BATCH_SIZE, function()
+  return true
+end)
 return { moved, commands.call_list('LLEN', keys.kombu_list(reservation.queue, reservation.priority)) or 0 }
