@@ -204,6 +204,22 @@ def test_a_tenant_within_its_share_waits_for_earlier_turns(reasons, publish, sto
     assert "fair share" not in reasons(jobs["whale"][1])
 
 
+def test_a_tenant_that_has_used_idle_slots_is_not_said_to_wait_for_a_later_one(
+    reasons, publish, store, fake_worker, clock
+):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key", share_by_time=True))
+    web1 = fake_worker()
+    for _ in range(20):
+        publish("earlier", "blog")
+        tag = web1.fetch().tag
+        clock.advance(1)
+        store.ack(tag)
+    click, bulk = publish("click", "blog"), publish("bulk", "shop")
+    store.classify(None, QueueSpec("jobs"))
+    assert reasons(click) == {"slots": "the job is next, and runs in the first free slot"}
+    assert reasons(bulk) == {"fair share": "shop is served after blog"}
+
+
 def test_the_tenants_that_hold_the_slots_are_named(reasons, publish, store, fake_worker):
     store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
     for tenant in ("minnow", None, "whale", "whale"):

@@ -514,6 +514,14 @@ class Model:
         highest = min((job.priority for job in runnable), default=0)
         return [job for job in runnable if job.priority == highest]
 
+    def may_keep_others_waiting(self, job: Job) -> bool:
+        """Return whether another tenant has a job in the queue and priority of one that ends. If not, that is free."""
+        return any(
+            other.tenant != job.tenant or other.is_migrated or job.is_migrated
+            for other in self.select(State.QUEUED, job.queue)
+            if other.priority == job.priority
+        )
+
     def count_running(self, queue: str, tenant: str | None) -> int:
         """Return the number of jobs that count toward a tenant's load."""
         limit = LimitId.for_tenant(queue, tenant or "")

@@ -6,7 +6,8 @@ import itertools
 import json
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from functools import partial
@@ -16,6 +17,7 @@ from typing import Any
 from celery_strategies.broker.constants import (
     BORROW_GAP_MS,
     BORROWED_FIELD,
+    ID_SEPARATOR,
     NO_TENANT_RECENT_FIELD,
     RECENT_FIELD,
     SEQUENCE_HEADER,
@@ -634,6 +636,31 @@ class Simulation:
         self.model.release(delivery.job, started=delivery.started_at is not None)
         return delivery.job
 
+    @contextmanager
+    def _check_credit(self, worker: Worker, slot: int) -> Iterator[None]:
+        """Check that a job which ends in the block gets its turn back, unless it has run and another tenant waits."""
+        delivery, keys = worker.deliveries[slot], self.store.keys
+        job, execute = delivery.job, self.store.connection.execute
+        field = f"{job.tenant or ''}{ID_SEPARATOR}{job.priority}"
+        reservation = json.loads(execute("HGET", keys.worker(worker.id), slot))
+        before = execute("HGET", keys.run_times(job.queue), field)
+        is_charged = reservation.get("share_by_time") and before and not job.is_migrated
+        if not (is_charged and self.model.options[job.queue].share_by_time):
+            yield
+            return
+        eligible = {
+            tenant or None
+            for queue, priority, tenant, _ in self.store.take_snapshot().loads
+            if (queue, priority) == (job.queue, job.priority)
+        }
+        yield
+        after = execute("HGET", keys.run_times(job.queue), field)
+        is_free = int(float(after)) == int(float(before)) - reservation["stride"]
+        if not self.model.may_keep_others_waiting(job):
+            assert is_free, f"{job} has spent credit, although no other tenant waits"
+        elif delivery.started_at and eligible - {job.tenant}:
+            assert not is_free, f"{job} has spent no credit, although one of {eligible} waits"
+
     def ack(self, worker: Worker, slot: int, *, has_succeeded: bool = False) -> None:
         started = worker.deliveries[slot].started_at is not None
         call = partial(
@@ -642,7 +669,8 @@ class Simulation:
             stats_entry=SUCCESS * has_succeeded,
             discarded_as=None if started else RecordState.EXPIRED,
         )
-        job = self.model.jobs.pop(self._settle(worker, slot, call).name)
+        with self._check_credit(worker, slot):
+            job = self.model.jobs.pop(self._settle(worker, slot, call).name)
         if has_succeeded:
             self.add_to_history(job)
         elif job.cancel_reason or not started:

@@ -166,7 +166,7 @@ def test_a_job_is_charged_if_another_tenant_has_arrived_while_it_ran(fleet, cloc
 def test_each_job_for_which_another_tenant_has_waited_costs_one_round(
     fleet, clock, waited_for, jobs_ahead
 ):
-    """These are the figures of "How slots are shared" in ``docs/guides/fair-share.md``."""
+    """These are the figures of "Who goes first" in ``docs/guides/fair-share.md``."""
     worker = Worker(fleet, clock, slots=1)
     run_single_jobs(worker, "a", FREE_JOBS_TO_RECOVER + 2)
     fleet.publish(f"a*{waited_for} b*{waited_for}")
@@ -229,7 +229,8 @@ def draw_bursts(rng: Random, slots: int) -> list[tuple[int, str]]:
         now += rng.choice([0, rng.randint(1, 5000), rng.randint(1, 60_000), 600_000])
         count = rng.choice([1, 1, rng.randint(1, len(tenants))])
         for tenant in rng.sample(tenants, count):
-            bursts.append((now, f"{tenant}*{rng.choice([1, 1, 3, 2 * slots, 20])}"))
+            size = rng.choice([1, 1, 3, 2 * slots, 20])
+            bursts.append((now, f"{tenant}*{size}"))
     return bursts
 
 

@@ -245,6 +245,17 @@ def test_a_tenant_gets_ahead_only_by_its_weight(sharing, rival):
     )
 
 
+@pytest.mark.parametrize("has_kept_another_waiting", [False, True])
+def test_only_jobs_for_which_another_tenant_has_waited_spend_credit(has_kept_another_waiting):
+    history = Builder(sharing="time").publish("first", tenant="other").run("first", 0.01, 0.02)
+    if has_kept_another_waiting:
+        history.publish("patient", 1.99, tenant="other").run("patient", 2.4, 2.41)
+    history.run_many(16, 2, 0.02, tenant="minnow")
+    history.publish("a", 5, tenant="minnow").run("a", 5.9, 5.91)
+    history.run_many(16, 5.05, 0.02, tenant="whale")
+    expect(history, "G5 fairness", unless=has_kept_another_waiting)
+
+
 @pytest.mark.parametrize("rival", ["whale", "premium"])
 def test_a_tenant_that_holds_more_than_its_share_starts_no_job(rival):
     history = Builder(sharing="jobs").publish("long", tenant=rival).run("long", 0.01, 2, "w2")

@@ -191,8 +191,16 @@ MUTATIONS = {
     ),
     "ended-job-keeps-its-load": Mutation(
         "broker/lua/fair_share/_fair_share.lua",
-        "  end\n  reposition(state, delta)\n  reposition_elsewhere(state)",
-        "  end\n  reposition(state, delta)",
+        "    reposition(state, delta)\n  end\n  reposition_elsewhere(state)",
+        "    reposition(state, delta)\n  end",
+    ),
+    "idle-slots-cost-credit": Mutation(
+        "broker/lua/fair_share/_fair_share.lua",
+        "and not fair_share.keeps_others_waiting(reservation)",
+        "and false",
+    ),
+    "every-job-is-free": Mutation(
+        "broker/lua/fair_share/_fair_share.lua", "if other ~= tenant then", "if false then"
     ),
     "wait-list-ignores-weight": Mutation(
         "broker/lua/limits/_wait_lists.lua",

@@ -19,7 +19,7 @@ from tests.checker.checks.scheduling import (
 from tests.checker.configuration import JOBS, WEIGHTS
 from tests.checker.events import Job
 from tests.checker.history import HANDOVER, History, Run, Violation, get_span
-from tests.checker.spans import advance, measure
+from tests.checker.spans import Span, advance, measure
 
 #: By how many jobs one tenant may be ahead of another, besides those that the slots had already fetched.
 MAX_LEAD = 3
@@ -62,7 +62,7 @@ def check_fairness(history: History) -> Iterator[Violation]:
         slots = history.count_slots(span.start)
         allowance: float = slots + MAX_LEAD
         if config.sharing == "time":
-            allowance += CREDIT_JOBS  # A rival may have been quiet.
+            allowance += _count_spent_credit(history, run, peers)
             allowance *= max(
                 _get_cost(history, each) for each in history.runs if each.start <= run.start
             )
@@ -75,6 +75,37 @@ def check_fairness(history: History) -> Iterator[Violation]:
             ):
                 message = f"{runs[0].job.tenant} started {len(runs)} jobs, and {job.tenant} only {len(own)}"
                 yield Violation("G5 fairness", message, (job.id, runs[0].job.id, runs[-1].job.id))
+
+
+def _count_spent_credit(history: History, run: Run, peers: list[Run]) -> int:
+    """Return how much of its credit a run's tenant may have spent. *peers* are the runs of its queue and priority.
+
+    A job spends credit only if another tenant may have been waiting at its end.
+    """
+    tenant = run.job.tenant
+    own = [each for each in peers if each.job.tenant == tenant and each.start <= run.start]
+    first_end = advance(min(each.end for each in peers), HANDOVER, history.stalls)
+    # Until a job has ended, a queue has no mean run time by which to measure credit.
+    has_arrived_early = any(history.published[each.job.id].start < first_end for each in own)
+    if has_arrived_early or any(each.text == "redis_flush" for each in history.select("fault")):
+        return CREDIT_JOBS
+    waits = [
+        Span(
+            history.published[job.id].start,
+            max((each.end for each in history.runs_by_job[job.id]), default=math.inf),
+        )
+        for job in history.jobs.values()
+        if job.tenant != tenant
+    ]
+    ends = [
+        Span(each.end, advance(each.end, HANDOVER, history.stalls))
+        for each in own
+        if each is not run
+    ]
+    count = sum(
+        any(wait.start <= end.end and end.start <= wait.end for wait in waits) for end in ends
+    )
+    return min(CREDIT_JOBS, count)
 
 
 def _get_credit(history: History, runs: list[Run], slots: int) -> int:
