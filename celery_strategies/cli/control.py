@@ -208,8 +208,8 @@ def _describe_removal(result: RemovalResult) -> str:
 def retention(client: Client, auto_size: bool, force: bool, as_json: bool, **values: float) -> None:
     """Show or change how many failed jobs are kept.
 
-    The oldest are dropped first, but a tenant that has over a quarter of them loses its own. Jobs that have never
-    started have a memory budget of their own.
+    The oldest failed job is dropped first. If one tenant has over a quarter of them, that tenant's oldest is dropped
+    instead. Jobs that have never started have a memory budget of their own.
     """
     changes: dict[str, Any] = {name: int(value) for name, value in values.items()}
     if auto_size and "megabytes" in changes:

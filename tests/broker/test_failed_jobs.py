@@ -283,7 +283,7 @@ def test_among_many_small_tenants_the_oldest_job_goes(fleet: Fleet):
     assert (kept[0], kept[-10:]) == ("t9-1", ["t299-1", *(f"a{number}" for number in range(1, 10))])
 
 
-@pytest.mark.parametrize("queue_count", [1, 8])
+@pytest.mark.parametrize("queue_count", [1, 5])
 @pytest.mark.parametrize(
     "incident",
     ["acme*24", "-*24", " ".join(f"new{number}-*2" for number in range(12))],
@@ -302,8 +302,8 @@ def test_an_incident_is_kept_in_place_of_a_month_of_everyday_failures(
         return [name for queue in queues for name in get_kept(fleet, queue)[0].split()]
 
     for day in range(29):
-        for number in range(8):
-            fail(fleet, f"old{(8 * day + number) % 50}-*1", queue=queues[number % queue_count])
+        for number in range(5):
+            fail(fleet, f"old{(5 * day + number) % 50}-*1", queue=queues[number % queue_count])
         clock.advance(86_400)
         fleet.heartbeat("worker")
     assert 100 < len(list_kept()) < 120
@@ -318,6 +318,16 @@ def test_an_incident_is_kept_in_place_of_a_month_of_everyday_failures(
     others = {name for name in list_kept() if not name.startswith("hostile")}
     assert todays <= others
     assert len(others) >= 0.72 * len(before)
+
+
+def test_a_storm_of_many_tenants_in_several_queues_spares_a_queue_with_few_failures(fleet: Fleet):
+    fleet.store.set_retention(Retention(max_bytes=175_000), [])
+    for queue in ("jobs", "a", "b", "c"):
+        fleet.store.set_queue_options(queue, FAIR)
+    fail(fleet, "rare*5")
+    for queue in "abc":
+        fail(fleet, " ".join(f"t{number}-*10" for number in range(6)), queue=queue)
+    assert get_kept(fleet) == ("rare1 rare2 rare3 rare4 rare5", 0)
 
 
 def test_an_app_without_tenants_loses_the_oldest_failures_of_all_its_queues(fleet: Fleet, clock):

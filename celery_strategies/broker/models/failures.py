@@ -67,7 +67,9 @@ class ExceptionDetails(NamedTuple):
 
 
 class Retention(NamedTuple):
-    """How many failed jobs are kept. Only jobs that have run count, and the oldest are dropped first.
+    """How many failed jobs are kept. Only jobs that have run count.
+
+    The oldest is dropped first. If one tenant has over a quarter of them, that tenant's oldest is dropped instead.
 
     Attributes:
         max_jobs: The number of jobs in each queue. 0 keeps none.

@@ -11,8 +11,6 @@ local UNITS = { history = { 'jobs' }, evictable = { 'jobs', 'bytes' }, protected
 -- If no tenant has more than this part, the oldest job goes, whoever has it. Otherwise the month-old failures of many
 -- tenants would push out today's incident of one. In return, a flood can erase this part of the others' jobs.
 local SMALL_SHARE = 0.25
--- A queue with more than this part of the failed jobs loses its own, so that a storm there spares the other queues.
-local LARGE_QUEUE_SHARE = 0.5
 local HISTORY_STATES = { models.RecordState.SUCCEEDED, models.RecordState.CANCELLED, models.RecordState.EXPIRED }
 
 -- Return the unit in which tenants are compared when the jobs of a kind take too much memory.
@@ -74,20 +72,24 @@ local function get_prefixes(kind, tenant)
   return prefixes
 end
 
--- Return the record of a tenant's oldest job of a kind, or nil if keys were changed from outside.
-local function find_oldest(queue, kind, tenant)
-  local oldest, oldest_prefix
-  for _, prefix in ipairs(get_prefixes(kind, tenant)) do
-    local first = call('ZRANGEBYLEX', keys.by_tenant(queue), '[' .. prefix, '(' .. prefix .. '\255', 'LIMIT', '0', '1')
-    local member = first[1] and first[1]:sub(#prefix + 1)
-    if member and (not oldest or member < oldest) then
-      oldest = member
-      oldest_prefix = prefix
+-- Return the record of a tenant's oldest job of a kind in some queues, or nil if keys were changed from outside.
+local function find_oldest(queues, kind, tenant)
+  local oldest, oldest_key, oldest_prefix
+  for _, queue in ipairs(queues) do
+    local key = keys.by_tenant(queue)
+    for _, prefix in ipairs(get_prefixes(kind, tenant)) do
+      local first = call('ZRANGEBYLEX', key, '[' .. prefix, '(' .. prefix .. '\255', 'LIMIT', '0', '1')
+      local member = first[1] and first[1]:sub(#prefix + 1)
+      if member and (not oldest or member < oldest) then
+        oldest = member
+        oldest_key = key
+        oldest_prefix = prefix
+      end
     end
   end
   local job = oldest and jobs.get_filed(oldest)
   if oldest and not job then
-    call('ZREM', keys.by_tenant(queue), oldest_prefix .. oldest)
+    call('ZREM', oldest_key, oldest_prefix .. oldest)
   end
   return job
 end
@@ -114,19 +116,9 @@ local function find_leaders(queues, kind, unit)
   return leaders
 end
 
--- Return those of some queues whose oldest jobs compete for being dropped. That is all of them, or only the `largest`
--- if its `amount` is a large share of the `total`. The history always shrinks in its largest queue, so that a queue
--- with few jobs keeps its own.
-function holdings.select_queues(queues, kind, largest, amount, total)
-  if kind ~= 'history' and amount <= LARGE_QUEUE_SHARE * total then
-    return queues
-  end
-  return { largest }
-end
-
--- Return the oldest job of the tenant with the most in some queues: see select_queues(). Returns nil if the tenant does
--- not matter, because it has only a small share of the `total`, or is alone.
-function holdings.find_oldest_of_largest(queues, kind, unit, total)
+-- Return the oldest job of the tenant with the most in some queues. It comes from the queue where that tenant has most,
+-- or from one of the `sizeable` ones. Returns nil if the tenant has only a small share of the `total`, or is alone.
+function holdings.find_oldest_of_largest(queues, kind, unit, total, sizeable)
   local leaders = find_leaders(queues, kind, unit)
   local largest = leaders[1]
   if not largest or largest.queue ~= queues[1] then
@@ -141,16 +133,11 @@ function holdings.find_oldest_of_largest(queues, kind, unit, total)
   if is_alone or largest.sum <= math.max(1, SMALL_SHARE * total) then
     return nil
   end
-  local oldest = nil
-  for _, queue in ipairs(holdings.select_queues(queues, kind, largest.queue, largest.amount, total)) do
-    local job = find_oldest(queue, kind, largest.tenant)
-    if not job then
-      call('ZREM', keys.kept(queue, kind, unit), largest.tenant)
-    elseif not oldest or job.member < oldest.member then
-      oldest = job
-    end
+  local job = find_oldest({ largest.queue, unpack(sizeable) }, kind, largest.tenant)
+  if not job then
+    call('ZREM', keys.kept(largest.queue, kind, unit), largest.tenant)
   end
-  return oldest
+  return job
 end
 
 return holdings

@@ -27,6 +27,9 @@ local BYTES_PER_JOB = 1250
 local BYTES_PER_QUEUE = 1000
 -- The tenant with the most is looked for in this many of the largest queues.
 local COMPARED_QUEUES = 10
+-- The oldest failed job is looked for in the queues that have at least this part of what the largest has. So old
+-- failures make room for an incident in another queue, but a storm spares a queue with few.
+local SIZEABLE_PART = 0.25
 
 -- Return the key of the sorted set with a queue's jobs of one kind. Its members are those of jobs.file().
 function retention.get_set(queue, kind)
@@ -142,19 +145,16 @@ function retention.is_too_old(member)
   return clock.now_ms - jobs.parse_member(member) > get_limits().max_age_ms
 end
 
--- Return the queue and the member of the job that some queues lose first. The largest queue is the first of them.
--- Among tenants with small shares, the oldest job goes. See holdings.find_oldest_of_largest().
-function retention.choose(queues, kind, unit, total)
-  local job = holdings.find_oldest_of_largest(queues, kind, unit, total)
+-- Return the queue and the member of the job that some queues lose first. Among tenants with small shares, that is the
+-- oldest of the first queue and of the `sizeable` ones, if those are given. See holdings.find_oldest_of_largest().
+function retention.choose(queues, kind, unit, total, sizeable)
+  sizeable = sizeable or {}
+  local job = holdings.find_oldest_of_largest(queues, kind, unit, total, sizeable)
   if job then
     return job.queue, job.member
   end
-  if #queues > 1 then
-    local bytes = tonumber(call('ZSCORE', keys.kept_bytes(kind), queues[1]))
-    queues = holdings.select_queues(queues, kind, queues[1], bytes, total)
-  end
   local oldest_queue, oldest
-  for _, queue in ipairs(queues) do
+  for _, queue in ipairs({ queues[1], unpack(sizeable) }) do
     local member = call('ZRANGE', retention.get_set(queue, kind), '0', '0')[1] or ''
     if not oldest or member < oldest then
       oldest_queue = queue
@@ -162,6 +162,25 @@ function retention.choose(queues, kind, unit, total)
     end
   end
   return oldest_queue, oldest
+end
+
+-- Return what choose() does when the jobs of a kind take too much memory. `queues` are the largest, in that order.
+-- The history shrinks only in its largest queue, so that a queue with few jobs keeps its own.
+local function choose_by_memory(queues, kind)
+  local unit = holdings.get_memory_unit(kind)
+  if kind == 'history' then
+    return retention.choose(queues, kind, unit, call('ZCARD', retention.get_set(queues[1], kind)))
+  end
+  local sizes = call('ZMSCORE', keys.kept_bytes(kind), unpack(queues))
+  local total = 0
+  local sizeable = {}
+  for i, queue in ipairs(queues) do
+    total = total + sizes[i]
+    if tonumber(sizes[i]) >= SIZEABLE_PART * sizes[1] then
+      table.insert(sizeable, queue)
+    end
+  end
+  return retention.choose(queues, kind, unit, total, sizeable)
 end
 
 -- If a queue has too many jobs of one kind, or its oldest is too old, return the member of the one to drop. `max_jobs`
@@ -197,9 +216,7 @@ function retention.find_surplus(queue, max_history)
     local is_over = totals[kind] > get_limits()[kind] or kind ~= 'protected' and total > get_limits().room
     local largest = is_over and get_largest(kind, COMPARED_QUEUES) or {}
     if largest[1] then
-      local unit = holdings.get_memory_unit(kind)
-      local whole = unit == 'bytes' and totals[kind] or call('ZCARD', retention.get_set(largest[1], kind))
-      return kind, retention.choose(largest, kind, unit, whole)
+      return kind, choose_by_memory(largest, kind)
     end
   end
 end
