@@ -109,7 +109,7 @@ CATCH_UP_TURNS = 4
 CREDIT_JOBS = 16
 #: A job that keeps no other tenant waiting gives every tenant this many average jobs of its credit back. With more,
 #: light tenants would lose their head start over heavy ones in each short lull.
-CREDIT_PER_FREE_JOB = 0.5
+CREDIT_PER_FREE_JOB = 0.25
 #: When sharing by time, one job may start although its tenant is passed over, if its queue already runs this many.
 #: On fewer slots, a long job would take too much from the other tenants.
 MIN_RUNNING_FOR_EXEMPTION = 3

@@ -655,10 +655,11 @@ class Simulation:
         }
         yield
         after = execute("HGET", keys.run_times(job.queue), field)
-        is_free = int(float(after)) == int(float(before)) - reservation["stride"]
+        refunded = min(float(before), float(reservation.get("previous_turn", 0)))
+        is_free = float(after) == refunded
         if not self.model.may_keep_others_waiting(job):
             assert is_free, f"{job} has spent credit, although no other tenant waits"
-        elif delivery.started_at and eligible - {job.tenant}:
+        elif delivery.started_at and eligible - {job.tenant} and refunded < float(before):
             assert not is_free, f"{job} has spent no credit, although one of {eligible} waits"
 
     def ack(self, worker: Worker, slot: int, *, has_succeeded: bool = False) -> None:

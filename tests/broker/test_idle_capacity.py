@@ -143,6 +143,17 @@ def test_free_jobs_that_take_longer_than_expected_spend_no_credit(fleet, clock):
     assert worker.count_jobs_ahead("a") <= 4
 
 
+@pytest.mark.parametrize("change", ["longer jobs", "lower weight"])
+def test_a_tenant_keeps_all_its_credit_when_the_average_job_grows(fleet, clock, change):
+    worker = Worker(fleet, clock, slots=1)
+    run_single_jobs(worker, "a", 2 * FREE_JOBS_TO_RECOVER)
+    fleet.publish("other*1" if change == "longer jobs" else "other*1:0.02")
+    worker.run()
+    clock.advance(50 if change == "longer jobs" else 0)
+    worker.drain()
+    assert worker.count_jobs_ahead("a") <= 4
+
+
 def test_a_backlog_that_has_had_the_queue_to_itself_takes_turns_with_a_fan_out(fleet, clock):
     worker = Worker(fleet, clock, slots=1)
     fleet.publish("a*60")

@@ -11,7 +11,13 @@ import pytest
 from celery_strategies import Client, JobSelector, setup
 from celery_strategies.admin.checks.doctor import run_checks
 from celery_strategies.broker.constants import SEQUENCE_HEADER
-from celery_strategies.broker.models import LimitId, QueueOptions, RecordState, TaskLimit
+from celery_strategies.broker.models import (
+    LimitId,
+    QueueOptions,
+    RecordState,
+    RequeueReason,
+    TaskLimit,
+)
 from celery_strategies.resumable.models import Competition
 from celery_strategies.resumable.store import save_checkpoint
 from celery_strategies.settings import LimitRule
@@ -140,9 +146,15 @@ def test_messages_that_grow_a_little_are_sorted_for_longer(fleet: Fleet, flood):
     assert fleet.client.exists("jobs")
 
 
-def test_a_few_large_messages_do_not_hold_up_the_sorting_of_a_flood(fleet: Fleet, flood, build_job):
+@pytest.mark.parametrize("kind", ["large", "with a shadow name", "from another language"])
+def test_odd_messages_do_not_hold_up_the_sorting_of_a_flood(fleet: Fleet, flood, build_job, kind):
+    odd_messages = {
+        "large": [build_job(argsrepr="x" * 8500) for _ in range(5)],
+        "with a shadow name": [build_job(shadow="other") for _ in range(5)],
+        "from another language": [build_message("odd", "flood")],
+    }
     fleet.store.set_queue_options("jobs", FAIR)
-    fleet.client.lpush("jobs", *(build_job(argsrepr="x" * 8500) for _ in range(5)))
+    fleet.client.lpush("jobs", *odd_messages[kind])
     flood(0.9)
     fleet.publish("quiet*1")
     fleet.classify()
@@ -151,6 +163,7 @@ def test_a_few_large_messages_do_not_hold_up_the_sorting_of_a_flood(fleet: Fleet
 
 @pytest.mark.parametrize("by", ["urgent jobs", "checkpoints"])
 def test_looking_at_a_backlog_does_not_sort_it(fleet: Fleet, flood_from_another_language, by):
+    fleet.heartbeat("worker", queues=("jobs",), slots=1)
     fleet.publish("long*1", priority=9)
     slot = fleet.slot()
     slot.fetch()
@@ -162,7 +175,8 @@ def test_looking_at_a_backlog_does_not_sort_it(fleet: Fleet, flood_from_another_
         else:
             competition = Competition(1, slot.queues, slot.strategy)
             save_checkpoint(fleet.store, slot.held.tag, number, "id", None, competition)
-    assert fleet.count_records() <= 2
+    # The slot's own job, and for a checkpoint the one that it competes with.
+    assert fleet.count_records() == (1 if by == "urgent jobs" else 2)
 
 
 def test_an_idle_slot_finds_the_job_behind_messages_that_wait_for_room(
@@ -172,11 +186,23 @@ def test_an_idle_slot_finds_the_job_behind_messages_that_wait_for_room(
     Client(app).pause(tenant="flood")
     fleet.publish("flood*20 quiet*1")
     slot, marker = fleet.slot(), KEYS.marker("jobs")
-    for _ in range(20):
-        fleet.client.delete(marker)
-        assert slot.fetch() is None
-        assert fleet.client.exists(marker), "no slot would look again"
-    assert slot.fetch() == "quiet1"
+    while not (name := slot.fetch()):
+        assert fleet.client.delete(marker), "no slot would look again"
+    assert name == "quiet1"
+
+
+def test_a_job_that_keeps_being_requeued_does_not_starve_messages_that_wait_for_room(fleet: Fleet):
+    fleet.store.set_queue_options("jobs", FAIR)
+    fleet.publish("loop*2")
+    fleet.classify()
+    store_results(fleet, lambda: get_share(fleet) > 0.85)
+    fleet.publish("quiet*3")
+    slot, starts = fleet.slot(), []
+    for _ in range(12):
+        starts.append(slot.fetch())
+        if starts[-1].startswith("loop"):
+            slot.requeue(RequeueReason.REJECTED)
+    assert "quiet3" in starts
 
 
 def test_a_command_finds_the_messages_that_wait_for_room(

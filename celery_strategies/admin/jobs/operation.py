@@ -279,7 +279,11 @@ def _iter_editable(part: StoreSearch, queue: str) -> Iterator[list[Job]]:
 
 
 def _sort_by_tenant(part: StoreSearch, queue: str) -> bool:
-    """Do now what a queue's workers would do during a search. Return False if Redis may lack the room to finish."""
+    """Do now what a queue's workers would do during a search.
+
+    Returns:
+        False if the sorting has stopped early. Either Redis lacks the room, or a worker has sorted the rest.
+    """
     is_complete = True
     for job_list in part.get_kombu_lists(queue):
         remaining = job_list.length

@@ -12,8 +12,8 @@ local MARK = '\1'
 local TASK_ID_CODE = MARK .. '@'
 -- A larger message would shrink by only a few percent, and unpacking takes time for each byte.
 local MAX_PACKED_BYTES = 8000
--- Celery writes this into every message of task protocol 2. Clients in other languages leave out the spaces or more.
-local CELERYS_PHRASE = ', "shadow": null, "eta": '
+-- Celery writes this into every message of task protocol 2. Clients in other languages leave it out, or its spaces.
+local CELERYS_PHRASE = ', "ignore_result": '
 
 -- In the order in which Celery writes them. A message may lack any. The codes are part of the data layout.
 local PHRASES = {
@@ -24,14 +24,14 @@ local PHRASES = {
   { '\1D', ', "content-encoding": "utf-8", "content-type": "application/json"' },
   { '\1E', ', "headers": {"lang": "py", "task": ' },
   { '\1F', ', "id": ' },
-  { '\1G', CELERYS_PHRASE },
+  { '\1G', ', "shadow": null, "eta": ' },
   { '\1H', ', "expires": null, "group": null, "group_index": null, "retries": ' },
   { '\1I', ', "timelimit": [null, null]' },
   { '\1J', ', "root_id": ' },
   { '\1K', ', "parent_id": ' },
   { '\1L', ', "argsrepr": ' },
   { '\1M', ', "kwargsrepr": "{}", "origin": ' },
-  { '\1N', ', "ignore_result": ' },
+  { '\1N', CELERYS_PHRASE },
   { '\1O', ', "replaced_task_nesting": 0, "stamped_headers": null, "stamps": {}' },
   { '\1P', '}, "properties": {"correlation_id": ' },
   { '\1Q', ', "reply_to": ' },

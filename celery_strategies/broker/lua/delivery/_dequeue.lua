@@ -1,4 +1,5 @@
 -- Take the next job from a queue that has options: tenants, limits, a pause or a single active consumer.
+local classifier = require_lazily('classifier')
 local fair_share = require('fair_share')
 local jobs = require('jobs')
 local limits = require_lazily('limits')
@@ -150,6 +151,7 @@ local function build_reservation(turn, subqueue, stride, options)
     priority = turn.priority,
     subqueue = subqueue,
     stride = stride,
+    previous_turn = turn.previous_turn,
     weight = turn.header,
     limits = is_counted(turn.tenant, options) and { ids.tenant_limit(turn.queue, turn.tenant) } or nil,
     share_by_time = options.share_by_time,
@@ -199,24 +201,20 @@ local function pop_eligible(queue, priority, options, tag)
   fair_share.mark_activated(queue)
 end
 
--- Classify new messages of one priority, and return what classifier.classify() does. If Redis lacks room, this still
--- takes one message if the slot would otherwise find no job.
-local function classify_for_slot(queue, priority, options, batch_size)
-  return require('classifier').classify(queue, priority, options, batch_size, function(moved)
-    return moved == 0 and not fair_share.has_eligible(queue, priority)
-  end)
-end
-
 -- Classify a bounded number of new messages, so that their tenants compete in this fetch. At most `count` of the
--- lists have any. Returns whether it has classified only a part of some list.
+-- lists have any. Returns whether it has classified only a part of some list, and the set of the priorities in which it
+-- has put off messages, because Redis is nearly full.
 local function classify_new(queue, priorities, lists, options, count)
   local remaining = SMALL_BACKLOG
   local is_partial = false
+  local put_off = {}
   for i, list in ipairs(lists) do
     local length = commands.call_list('LLEN', list) or 0
     if length > 0 then
       local batch_size = length > remaining and MIN_CLASSIFIED or length
-      local moved, has_put_off = classify_for_slot(queue, priorities:sub(i, i), options, batch_size)
+      local priority = priorities:sub(i, i)
+      local moved, has_put_off = classifier.classify(queue, priority, options, batch_size)
+      put_off[priority] = has_put_off
       remaining = math.max(MIN_CLASSIFIED, remaining - moved)
       count = count - 1
       is_partial = is_partial or has_put_off or moved > 0 and moved < length
@@ -225,7 +223,7 @@ local function classify_new(queue, priorities, lists, options, count)
       end
     end
   end
-  return is_partial
+  return is_partial, put_off
 end
 
 -- Return the priority and the list of a job that has no rival, or nil. Exactly one of the `lists` must exist.
@@ -253,7 +251,7 @@ local function pop_lone_job(queue, priorities, lists, options, tag)
     return nil
   end
   local tenant, weight = messages.read_headers(envelope, options)
-  require('classifier').record_plan(tenant, envelope, options)
+  classifier.record_plan(tenant, envelope, options)
   local states = check_limits(queue, queues.get_tenant_limits(queue, tenant, options), options)
   if not states or subqueues.is_sequence_blocked(queue, priority, tenant, options) then
     return nil
@@ -283,8 +281,9 @@ local function pop_next(queue, priorities, lists, options, tag)
   end
   local has_new = list_count > 0
   local has_more = false
+  local put_off = {}
   if has_new and options.tenant_header then
-    has_more = classify_new(queue, priorities, lists, options, list_count)
+    has_more, put_off = classify_new(queue, priorities, lists, options, list_count)
   elseif has_new and require('stock').is_prefetch_full(queue) then
     has_new = false
   elseif not next(options) then
@@ -292,6 +291,9 @@ local function pop_next(queue, priorities, lists, options, tag)
   end
   for i, list in ipairs(lists) do
     local priority = priorities:sub(i, i)
+    if put_off[priority] then
+      classifier.classify(queue, priority, options, 1, true) -- It takes the room of the job that leaves.
+    end
     local reservation, job, states = pop_eligible(queue, priority, options, tag)
     if job then
       return reservation, job, states
@@ -362,7 +364,10 @@ function dequeue.peek(reservation, queue, priority)
   elseif needs_lock and not require('locks').check(queue, worker_id) then
     return nil
   elseif options.tenant_header then
-    classify_new(queue, priority, { list }, options, 1)
+    local _, put_off = classify_new(queue, priority, { list }, options, 1)
+    if put_off[priority] and not fair_share.has_eligible(queue, priority) then
+      classifier.classify(queue, priority, options, 1, true)
+    end
   end
   local turn = fair_share.peek(queue, priority)
   while turn and may_block() do

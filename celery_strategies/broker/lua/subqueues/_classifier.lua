@@ -143,12 +143,19 @@ local function from_end(n)
   return ('-%d'):format(n)
 end
 
--- Return whether Redis is too full for a message to be sorted. One that packing cannot shrink may double in size.
+-- Return whether Redis is too full for a message to grow. One that packing cannot shrink may double in size.
 local function lacks_room(message)
   if not packing.has_phrases(message) then
     return memory.get_used_share() > constants.NEARLY_FULL
   end
   return #message > MAX_SHRINKING_BYTES and memory.get_used_share() > MAX_SHARE_FOR_LARGE
+end
+
+-- Return whether the sorting of a list must stop at its nth oldest message. It stops only if the next one lacks room
+-- too, because a single odd message must not hold up those behind it that shrink.
+local function must_put_off(list, n, message)
+  local following = lacks_room(message) and commands.call_list('LINDEX', list, from_end(n + 1))
+  return following and lacks_room(following)
 end
 
 -- Add up to `limit` of the oldest messages of one of Kombu's lists to a batch. Reads them in chunks, which grow while
@@ -163,7 +170,7 @@ local function fill_batch(batch, list, limit, is_needed)
     size = math.min(2 * size, MAX_READ)
     for i = #chunk, 1, -1 do -- The oldest message is the last.
       local message = chunk[i]
-      if lacks_room(message) and not (is_needed and is_needed(count)) then
+      if not is_needed and must_put_off(list, count + 1, message) then
         return count, true
       end
       add(batch, message)
@@ -181,9 +188,8 @@ end
 -- Move up to `batch_size` of the oldest messages from Kombu's list to the back of their tenants' subqueues. A retry
 -- that returns to its job's ordered sequence goes to the front.
 --
--- Stops at a message for which Redis lacks room, so that sorting does not fill a server in which the backlog fits. The
--- optional function `is_needed` can insist on that message. It gets the number of messages moved so far.
--- Returns that number, and true if it has stopped for lack of room.
+-- Unless the batch `is_needed`, this stops at messages for which Redis lacks room, so that sorting does not fill a
+-- server in which the backlog fits. Returns the number moved, and true if it has stopped for that reason.
 function classifier.classify(queue, priority, options, batch_size, is_needed)
   if batch_size <= 0 or not budget.has_remaining() then
     return 0

@@ -15,7 +15,5 @@ if not options or queues.is_rolled_back(reservation.queue) then
   return { 0, 0 }
 end
 -- The order of the sequence depends on this, so it goes on even if Redis is nearly full.
-local moved = classifier.classify(reservation.queue, reservation.priority, options, BATCH_SIZE, function()
-  return true
-end)
+local moved = classifier.classify(reservation.queue, reservation.priority, options, BATCH_SIZE, true)
 return { moved, commands.call_list('LLEN', keys.kombu_list(reservation.queue, reservation.priority)) or 0 }
