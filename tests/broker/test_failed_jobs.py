@@ -283,7 +283,7 @@ def test_among_many_small_tenants_the_oldest_job_goes(fleet: Fleet):
     assert (kept[0], kept[-10:]) == ("t9-1", ["t299-1", *(f"a{number}" for number in range(1, 10))])
 
 
-@pytest.mark.parametrize("queue_count", [1, 5])
+@pytest.mark.parametrize("queue_count", [1, pytest.param(5, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "incident",
     ["acme*24", "-*24", " ".join(f"new{number}-*2" for number in range(12))],

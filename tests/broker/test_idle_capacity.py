@@ -107,8 +107,10 @@ def run_beside_a_tenant_at_its_limit(worker: Worker, tenant: str) -> None:
     run_single_jobs(worker, tenant)
 
 
-@pytest.mark.parametrize("tenant", ["a", "-"], ids=["tenant", "no tenant"])
-@pytest.mark.parametrize("slots", [1, 4])
+@pytest.mark.parametrize(
+    "tenant", ["a", pytest.param("-", marks=pytest.mark.slow)], ids=["tenant", "no tenant"]
+)
+@pytest.mark.parametrize("slots", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize(
     "activity",
     [

@@ -93,7 +93,7 @@ def test_equal_tenants_start_in_order_of_arrival(fleet, clock, by_time, weight, 
     fleet.store.set_queue_options("jobs", replace(FAIR, share_by_time=by_time))
     rng, slot, published, starts = Random(1), fleet.slot(), list[str](), []
     names = [f"user{number}-" for number in rng.sample(range(150), 150)]
-    for jobs, seconds in (" ".join(f"{name}*1" for name in names if is_known), 0.1), ("old*60", 1):
+    for jobs, seconds in (" ".join(f"{name}*1" for name in names if is_known), 0.1), ("old*240", 1):
         fleet.publish(jobs)
         while slot.fetch():
             clock.advance(seconds)
