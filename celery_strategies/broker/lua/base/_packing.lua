@@ -31,7 +31,7 @@ local PHRASES = {
   { '\1K', ', "parent_id": ' },
   { '\1L', ', "argsrepr": ' },
   { '\1M', ', "kwargsrepr": "{}", "origin": ' },
-  { '\1N', CELERYS_PHRASE },
+  { '\1N', ', "ignore_result": ' },
   { '\1O', ', "replaced_task_nesting": 0, "stamped_headers": null, "stamps": {}' },
   { '\1P', '}, "properties": {"correlation_id": ' },
   { '\1Q', ', "reply_to": ' },
