@@ -57,8 +57,8 @@ def test_publishing_one_job_at_a_time_does_not_renew_the_credit(fleet, run):
 
 @pytest.mark.slow
 def test_a_stream_of_new_tenants_does_not_starve_a_heavy_one(fleet, run):
-    fleet.publish("heavy*30")
-    run(20)
+    fleet.publish("heavy*30 other*20")
+    run(40)  # This spends the credit of the heavy one.
     starts = ""
     for number in range((CREDIT_JOBS + 2) * VISITS_PER_TURN):
         fleet.publish(f"new{number}-*1")
