@@ -90,10 +90,15 @@ def test_sentinel_kwargs_with_a_timeout_let_a_slot_pass_over_a_silent_sentinel(
         result_backend_transport_options=options,
         strategies_lease=600,
     )
+    # The worker's own connections take their timeouts from the long lease, so they must be open by now. These jobs open
+    # none for results or for publishing.
+    for count in (1, 2):
+        app.tasks["work"].apply_async(["first"], ignore_result=True)
+        log.wait(count)
     sentinels[0].process.send_signal(signal.SIGSTOP)
     try:
         (app.tasks["add"].si(1, 2) | app.tasks["work"].si("next")).delay()
-        assert log.wait(1) == ["next"]
+        assert log.wait(3)[-1] == "next"
         wait_until(lambda: broker.client.keys("celery-task-meta-*"), "the result is stored")
     finally:
         sentinels[0].process.send_signal(signal.SIGCONT)
