@@ -298,7 +298,7 @@ def revoked_before_its_eta(deployment: Deployment) -> Any:
         "queue": "celery",
     }
     bare = dict.fromkeys(full, "absent") | {"children": None}
-    assert {name: outcome.pop(name) for name in full} in (full, bare)
+    assert {name: outcome.pop(name, "absent") for name in full} in (full, bare)
     return outcome
 
 
