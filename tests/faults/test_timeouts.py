@@ -98,7 +98,7 @@ def test_sentinel_kwargs_with_a_timeout_let_a_slot_pass_over_a_silent_sentinel(
     sentinels[0].process.send_signal(signal.SIGSTOP)
     try:
         (app.tasks["add"].si(1, 2) | app.tasks["work"].si("next")).delay()
-        assert log.wait(3)[-1] == "next"
+        assert log.wait(3) == ["first", "first", "next"]
         wait_until(lambda: broker.client.keys("celery-task-meta-*"), "the result is stored")
     finally:
         sentinels[0].process.send_signal(signal.SIGCONT)

@@ -12,7 +12,7 @@ local MARK = '\1'
 local TASK_ID_CODE = MARK .. '@'
 -- A larger message would shrink by only a few percent, and unpacking takes time for each byte.
 local MAX_PACKED_BYTES = 8000
--- Celery writes this into every message of task protocol 2. Clients in other languages leave it out, or its spaces.
+-- Celery writes this into every message of task protocol 2. Other clients omit the header or the spaces.
 local CELERYS_PHRASE = ', "ignore_result": '
 
 -- In the order in which Celery writes them. A message may lack any. The codes are part of the data layout.
