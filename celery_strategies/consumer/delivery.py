@@ -190,7 +190,12 @@ class Delivery:
 
         This also breaks a reference cycle, so a large message is freed at once.
         """
-        self.context.runs.end(self.slot.index)
+        if self.started_at is not None and isinstance(self.outcome, Aborted):
+            # For the worker's own figures. Redis has counted the job already.
+            self.count_as("failed")
+        # A child that has not settled its job is exiting. The main process decides how that job is counted.
+        if self.outcome is not None or not self.slot.is_child_process:
+            self.context.runs.end(self.slot.index)
         self._channel.owner = None
 
 

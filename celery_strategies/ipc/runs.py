@@ -5,7 +5,8 @@ file. The reader alternates between two files, so that it can empty one while th
 its position in the slot table, where a restarted sidecar, or the main process at shutdown, continues.
 
 A description is ``<start> <wait> <queue>\n<tenant>``, where a wait of -1 is unknown. A record in a file is
-``<slot> <job> <end> <description>\0``. Times are from ``time.monotonic()``, and a job is identified by its fetch time.
+``<slot> <job> <end> <crashed> <outcome>:<description>\0``. The outcome is the beginning of the job's stats entry, and
+may be empty. Times are from ``time.monotonic()``, and a job is identified by its fetch time.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import NamedTuple
 
 from celery_strategies.broker.constants import MAX_TENANT_NAME_BYTES
 from celery_strategies.broker.models import Reservation, is_broadcast_queue
+from celery_strategies.broker.models.stats import parse_stats_entry
 from celery_strategies.ipc.table import MAX_RUN_SIZE, SlotTable
 from celery_strategies.system import create_anonymous_file
 from celery_strategies.utils import encode_prefix
@@ -34,6 +36,10 @@ class RunPart(NamedTuple):
     wait: float | None
     #: How many seconds ago this part began.
     age: float
+    #: For the last part, the counter of the statistics and the run time in seconds. None if nothing counts the job.
+    outcome: tuple[str, float] | None = None
+    #: Whether the run has ended because its process has died.
+    has_crashed: bool = False
 
 
 def create_run_files() -> tuple[int, int]:
@@ -68,13 +74,21 @@ class RunLog:
             state.run = run
             state.running_job = reservation.tag.fetched_at_us
 
-    def end(self, slot: int) -> None:
+    def end(self, slot: int, *, has_crashed: bool = False) -> None:
         """Record that a slot's job has ended, if it has one. The main process calls this for a slot that has died."""
         state = self._table.slots[slot]
         if job := state.running_job:
             # First, so that the reader never finds a job in the table after it has read the job's end.
             state.running_job = 0
-            record = b"%d %d %.6f %b\0" % (slot, job, monotonic(), state.run)
+            outcome = state.stats_entry.partition(b":")[0]
+            record = b"%d %d %.6f %d %b:%b\0" % (
+                slot,
+                job,
+                monotonic(),
+                has_crashed,
+                outcome,
+                state.run,
+            )
             try:
                 os.write(self._fds[self._table.worker.run_file], record)
             except OSError:
@@ -91,11 +105,14 @@ class RunLog:
                 running[slot, job] = run
         for record in self._take_records():
             try:
-                index, number, ended_at, run = record.split(b" ", 3)
+                index, number, ended_at, crashed, rest = record.split(b" ", 4)
+                entry, run = rest.split(b":", 1)
                 slot = int(index)
                 job = int(number)
                 running.pop((slot, job), None)
-                yield self._measure(slot, job, run, float(ended_at), now)
+                part = self._measure(slot, job, run, float(ended_at), now)
+                outcome = parse_stats_entry(entry) if entry else None
+                yield part._replace(outcome=outcome, has_crashed=crashed == b"1")
             except (ValueError, IndexError):  # A write may have been cut short.
                 continue
         for (slot, job), run in running.items():

@@ -133,6 +133,8 @@ class WorkerState(SharedStruct):
     run_file_offset: int
     #: The number of the last call that has reported usage.
     usage_report_number: int
+    #: The Unix time of the first such report after the shutdown began, or 0.
+    first_stopping_report_at: float
 
 
 class SlotState(SharedStruct):

@@ -16,7 +16,14 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
-from celery_strategies.stats.models import MAX_PERIOD, Stats, Usage, UsageByTenant, sort_by_weight
+from celery_strategies.stats.models import (
+    MAX_PERIOD,
+    Stats,
+    Usage,
+    UsageByTenant,
+    WorkerUsage,
+    sort_by_weight,
+)
 
 B = TypeVar("B", bound="Bucket")
 
@@ -29,6 +36,8 @@ HALF_LIFE = 300
 MIN_LEAD = 2
 MIN_SHARE = 0.02
 MIN_SLOT_SECONDS = 1
+#: How many workers a long bucket keeps once it has ended. An hour can have thousands if each job gets a new pod.
+MAX_WORKERS = 200
 
 
 class Resolution(NamedTuple):
@@ -72,6 +81,8 @@ class Bucket:
     scores: dict[str, float] = field(default_factory=dict)
     backlog: int | None = None
     peak_backlog: int = 0
+    #: By id. The totals have no workers, since each deploy would add new ones.
+    workers: dict[str, WorkerUsage] = field(default_factory=dict)
 
     def add(self, report: UsageByTenant) -> None:
         """Count a report."""
@@ -101,7 +112,11 @@ class Bucket:
 
         tenants = {name: take(usage) for name, usage in report.tenants.items()}
         self.add(UsageByTenant(0, 0, tenants, take(report.others), report.tasks if is_last else {}))
-        if is_last and report.backlog is not None:
+        if not is_last:
+            return
+        for worker_id, worker in report.workers.items():
+            self.workers.setdefault(worker_id, WorkerUsage()).add(worker)
+        if report.backlog is not None:
             self.backlog = report.backlog
             self.peak_backlog = max(self.peak_backlog, report.backlog)
 
@@ -127,11 +142,23 @@ class Bucket:
         heaviest = sorted(self.tenants, key=lambda name: -self.tenants[name].slot_seconds)
         self.others = Usage.add_up([self.others, *map(self.tenants.pop, heaviest[tenants:])])
 
+    def drop_surplus_workers(self) -> None:
+        """Keep only the ``MAX_WORKERS`` busiest workers."""
+        busiest = sorted(self.workers.items(), key=lambda item: -item[1].slot_seconds)
+        self.workers = dict(busiest[:MAX_WORKERS])
+
     def get_usage(self, start: float, end: float) -> UsageByTenant:
         """Return the figures for a reader."""
         tenants = sort_by_weight({name or None: usage for name, usage in self.tenants.items()})
         return UsageByTenant(
-            start, end, tenants, self.others, self.tasks, self.backlog, self.peak_backlog
+            start,
+            end,
+            tenants,
+            self.others,
+            self.tasks,
+            self.backlog,
+            self.peak_backlog,
+            self.workers,
         )
 
     def encode(self) -> bytes:
@@ -148,6 +175,7 @@ class Bucket:
             setattr(bucket, name, Usage.load(value) if is_usage else value)
         bucket.tenants = {name: Usage.load(usage) for name, usage in bucket.tenants.items()}
         bucket.tasks = {name: Stats.load(stats) for name, stats in bucket.tasks.items()}
+        bucket.workers = {key: WorkerUsage.load(worker) for key, worker in bucket.workers.items()}
         return bucket
 
 

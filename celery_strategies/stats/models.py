@@ -1,14 +1,14 @@
-"""The figures of tenants and tasks, and their sums. This module does no I/O."""
+"""The figures of tenants, tasks and workers, and their sums. This module does no I/O."""
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from celery_strategies.broker.models.stats import BOUNDS
 
@@ -78,6 +78,9 @@ class Figures:
     A name that only a newer version knows is carried along, and one that is missing counts as 0.
     """
 
+    #: The attributes that :meth:`add` leaves alone, because their sum would mean nothing.
+    GAUGES: ClassVar[tuple[str, ...]] = ()
+
     @classmethod
     def add_up(cls: type[F], parts: Iterable[F]) -> F:
         """Return the total of several tenants, tasks, periods or queues."""
@@ -92,7 +95,7 @@ class Figures:
         for name, value in vars(other).items():
             if isinstance(value, Histogram):
                 (own.get(name) or own.setdefault(name, Histogram())).add(value)
-            elif value:
+            elif value and name not in self.GAUGES:
                 # With whole microseconds, the order of additions cannot make a sum decrease.
                 own[name] = round(own.get(name, 0) + value, 6)
 
@@ -171,6 +174,42 @@ COUNTERS = tuple(counter.name for counter in fields(Stats) if counter.type == "i
 
 
 @dataclass
+class WorkerUsage(Stats):
+    """What one worker has run. Jobs that failed without starting are not counted. A restart makes a new worker.
+
+    Attributes:
+        slot_seconds: For how long jobs have occupied its slots, including the jobs that are still running.
+        crashes: How often one of its processes has died during a job, without a signal from the worker.
+        name: Its node name.
+        slots: The number of its slots at ``seen_at``.
+        started_at: When it has started, as Unix time on its own clock.
+        seen_at: The time of its latest report, or of the first one after it began to shut down.
+    """
+
+    GAUGES = ("name", "slots", "started_at", "seen_at")
+
+    slot_seconds: float = 0
+    crashes: int = 0
+    name: str = ""
+    slots: int = 0
+    started_at: float = 0
+    seen_at: float = 0
+
+    def add(self, other: WorkerUsage) -> None:
+        """Add the figures of another report, and keep the description from the later of the two."""
+        super().add(other)
+        if other.seen_at >= self.seen_at:
+            for name in self.GAUGES:
+                setattr(self, name, getattr(other, name))
+
+    def add_outcome(self, counter: str, run_time: float) -> None:
+        """Count the end of a run. *counter* is one of ``COUNTERS``."""
+        setattr(self, counter, getattr(self, counter) + 1)
+        if counter != "yielded":
+            self.runtimes.observe(run_time)
+
+
+@dataclass
 class Usage(Figures):
     """What some jobs have used of the workers, and how long they have waited.
 
@@ -235,6 +274,8 @@ class UsageByTenant:
     #: have these. None if no worker has reported, because the queue was idle or had no worker.
     backlog: int | None = None
     peak_backlog: int = 0
+    #: The workers that have sent a report, by id.
+    workers: dict[str, WorkerUsage] = field(default_factory=dict)
 
     @classmethod
     def add_up_queues(cls, parts: Sequence[UsageByTenant]) -> UsageByTenant:
@@ -257,6 +298,7 @@ class UsageByTenant:
             sort_by_weight(add_up_by_name(part.tenants for part in parts)),
             Usage.add_up(part.others for part in parts),
             add_up_by_name(part.tasks for part in parts),
+            workers=add_up_by_name(part.workers for part in parts),
         )
 
     @cached_property
@@ -314,8 +356,19 @@ class UsageCounters:
         )
 
 
+def fill_backlogs(intervals: Iterable[UsageByTenant]) -> Iterator[UsageByTenant]:
+    """Yield a queue's intervals. One without a report gets the backlog of the one before it."""
+    backlog = 0
+    for interval in intervals:
+        if interval.backlog is None:
+            yield replace(interval, backlog=backlog, peak_backlog=backlog)
+        else:
+            backlog = interval.backlog
+            yield interval
+
+
 def add_up_by_name(parts: Iterable[Mapping[K, F]]) -> dict[K, F]:
-    """Return the total of each tenant or task."""
+    """Return the total of each tenant, task or worker."""
     totals: dict[K, F] = {}
     for part in parts:
         for name, figures in part.items():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
@@ -12,7 +13,7 @@ from celery_strategies.broker.models import HeartbeatReply, is_broadcast_queue
 from celery_strategies.broker.store import Store
 from celery_strategies.features import Duty, Feature
 from celery_strategies.ipc.shared import SharedState
-from celery_strategies.stats.models import Usage, UsageByTenant
+from celery_strategies.stats.models import Usage, UsageByTenant, WorkerUsage
 from celery_strategies.stats.store import (
     compact_log,
     find_backlogs,
@@ -108,14 +109,38 @@ class UsageReporter:
         """Read the run log, and return the reports by queue."""
         reports = dict.fromkeys(self._find_due_queues(store), UsageByTenant())
         tenants = defaultdict[str, dict[str | None, Usage]](lambda: defaultdict(Usage))
+        own = defaultdict[str, WorkerUsage](self._describe_worker)
         ages = defaultdict[str, float](float)
-        for queue, tenant, seconds, is_start, wait, age in self._worker.runs.read():
-            usage = tenants[queue][tenant]
-            usage.slot_seconds += seconds
-            if is_start:
-                usage.add_start(wait)
-            if age > ages[queue]:
-                ages[queue] = age
+        for part in self._worker.runs.read():
+            usage = tenants[part.queue][part.tenant]
+            usage.slot_seconds += part.seconds
+            if part.is_start:
+                usage.add_start(part.wait)
+            worker = own[part.queue]
+            worker.crashes += part.has_crashed
+            if part.outcome:
+                worker.add_outcome(*part.outcome)
+            if part.age > ages[part.queue]:
+                ages[part.queue] = part.age
         for queue, usages in tenants.items():
             reports[queue] = UsageByTenant(0, ages[queue], usages).keep_heaviest(MAX_USAGE_NAMES)
-        return reports
+            own[queue].slot_seconds = reports[queue].total.slot_seconds
+        worker_id = self._worker.worker_id
+        return {
+            queue: replace(report, workers={worker_id: own[queue]})
+            for queue, report in reports.items()
+        }
+
+    def _describe_worker(self) -> WorkerUsage:
+        """Return this worker's part of a report, before its jobs are counted."""
+        state = self._worker.table.worker
+        now = round(time.time(), 3)
+        # A worker that shuts down may finish its jobs for an hour, but its slots take no others.
+        if state.stopping and not state.first_stopping_report_at:
+            state.first_stopping_report_at = now
+        return WorkerUsage(
+            name=self._worker.info.name,
+            slots=state.target_slots,
+            started_at=round(self._worker.info.started_at, 3),
+            seen_at=state.first_stopping_report_at or now,
+        )

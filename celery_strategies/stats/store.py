@@ -26,7 +26,7 @@ from celery_strategies.broker.constants import (
 from celery_strategies.broker.store import Store
 from celery_strategies.stats.buckets import RESOLUTIONS, Bucket, Resolution, Totals
 from celery_strategies.stats.keys import TEMPLATES
-from celery_strategies.stats.models import Stats, Usage, UsageByTenant, UsageCounters
+from celery_strategies.stats.models import Stats, Usage, UsageByTenant, UsageCounters, WorkerUsage
 
 logger = logging.getLogger(__name__)
 
@@ -120,6 +120,7 @@ def send_report(
         "tenants": {name or "": usage for name, usage in report.tenants.items()},
         "others": report.others,
         "tasks": report.tasks,
+        "workers": report.workers,
     }
     fields = {name: value for name, value in fields.items() if value not in ({}, Usage())}
     encoded = json.dumps(fields, separators=(",", ":"), default=lambda figures: figures.dump())
@@ -158,6 +159,10 @@ def compact_log(store: Store, queue: str) -> Iterator[None]:
         if end <= now:
             fitting = _count_fitting_tenants(store) if len(bucket.tenants) > 1 else 1
             bucket.shrink(min(resolution.tenants, fitting))
+            if (
+                resolution != RESOLUTIONS[0]
+            ):  # The figures of each live worker come from the finest.
+                bucket.drop_surplus_workers()
         ttl = math.ceil(end + resolution.retention - now)
         buckets += f"{resolution.interval}:{start}", ttl, bucket.encode()
         yield
@@ -199,6 +204,7 @@ def _parse_line(queue: str, line: bytes | None) -> list[UsageByTenant]:
         others=Usage.load(fields.get("others", {})),
         tasks={name: Stats.load(stats) for name, stats in fields.get("tasks", {}).items()},
         backlog=int(rest[0]) if rest else None,
+        workers={key: WorkerUsage.load(each) for key, each in fields.get("workers", {}).items()},
     )
     counted = _decode(queue, _parse_counts, [[word.encode() for word in flat] for flat in hashes])
     return [counted, report] if counted.end else [report]

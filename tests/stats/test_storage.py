@@ -14,8 +14,14 @@ from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
 from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.broker.operations import queries
-from celery_strategies.stats.buckets import MAX_COUNTED_TENANTS, RESOLUTIONS, Bucket, Totals
-from celery_strategies.stats.models import MAX_PERIOD, Stats, Usage, UsageByTenant
+from celery_strategies.stats.buckets import (
+    MAX_COUNTED_TENANTS,
+    MAX_WORKERS,
+    RESOLUTIONS,
+    Bucket,
+    Totals,
+)
+from celery_strategies.stats.models import MAX_PERIOD, Stats, Usage, UsageByTenant, WorkerUsage
 from celery_strategies.stats.store import compact_log, get_usage, send_report
 from tests.broker.fleet import FAIR, Fleet
 from tests.support.redis_server import IS_KVROCKS
@@ -367,3 +373,18 @@ def test_the_peaks_of_several_queues_are_not_added_up():
 
     assert find_peak((0, 300), (240, 240)) == 300  # The jobs have moved on to the second queue.
     assert find_peak((186, 300), (240, 240)) == 426
+
+
+def test_workers_with_ever_new_names_take_bounded_memory(stored, clock):
+    clock.advance(3600 - clock.time() % 3600)
+    for number in range(MAX_WORKERS + 50):
+        worker = WorkerUsage(succeeded=1, slot_seconds=number, name=f"celery@pod-{number}")
+        stored.send(UsageByTenant(workers={f"id-{number}": worker}))
+    for _ in range(2):
+        stored.compact()
+        clock.advance(3600)
+        stored.send(build_report({}))
+    assert len(stored.get_period(MAX_PERIOD).workers) == MAX_WORKERS
+    assert b"pod" not in zlib.decompress(stored.store.connection.execute("HGET", TOTALS, "totals"))
+    clock.advance(MAX_PERIOD)
+    assert stored.get_period(MAX_PERIOD).workers == {}

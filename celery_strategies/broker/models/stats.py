@@ -24,3 +24,9 @@ def encode_stats_entry(counter: str, task: str, runtime: float | None = None) ->
         return b"0 %b::%b" % (counter.encode(), name)
     microseconds = int(runtime * 1e6) if runtime > 0 else 0
     return b"%d %b:%d:%b" % (microseconds, counter.encode(), bisect_left(BOUNDS, runtime), name)
+
+
+def parse_stats_entry(entry: bytes) -> tuple[str, float]:
+    """Return the counter of an entry and its run time in seconds. The entry may end after its counter."""
+    microseconds, counter = entry.partition(b":")[0].split(b" ")
+    return counter.decode(), int(microseconds) / 1e6

@@ -158,8 +158,8 @@ class SlotPool(BasePool, Generic[Handle]):
             self.context.supervise_sidecar()
             exited = [index for index, slot in self.slots.items() if not slot.is_alive()]
             for index in exited:
-                self.context.runs.end(index)
-                self.report_exit(index)
+                self.report_exit(index)  # This decides how the job is counted.
+                self.context.runs.end(index, has_crashed=self.has_crashed(index))
             # An index is not reused until Redis has ended its last reservation. The next call retries.
             try:
                 for index in exited:
@@ -183,6 +183,10 @@ class SlotPool(BasePool, Generic[Handle]):
 
     def report_exit(self, index: int) -> None:
         """Tell Celery that a slot has exited. This needs no reservation, and is called until the slot is reaped."""
+
+    def has_crashed(self, index: int) -> bool:
+        """Return whether an exited slot was a process that has died, and that the pool had not meant to end."""
+        return False
 
     def reap(self, index: int) -> None:
         """Ack or requeue the message that an exited slot still holds, depending on how far the job got."""

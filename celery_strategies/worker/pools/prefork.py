@@ -261,7 +261,7 @@ class ProcessPool(SlotPool[Child]):
         child.exit_reported = True
         child.state.pid = 0
         process = child.process
-        if process.exitcode not in (EX_OK, EX_RECYCLE) and child.job_id not in child.sent_signal:
+        if self.has_crashed(index):
             logger.error(
                 "Child process %s (pid %s) exited with %s",
                 process.name,
@@ -275,6 +275,14 @@ class ProcessPool(SlotPool[Child]):
         except Exception as error:  # From the result backend, or from user code.
             logger.exception("Cannot record the failure of a job whose child process has exited")
             child.report_error = error
+
+    def has_crashed(self, index: int) -> bool:
+        """Return whether a child has died without a signal for a time limit, a revoke or a shutdown."""
+        child = self.slots[index]
+        return (
+            child.process.exitcode not in (EX_OK, EX_RECYCLE)
+            and child.job_id not in child.sent_signal
+        )
 
     def _fail_job(self, child: Child, job: DetachedJob) -> None:
         """Tell a request why its child has died: a time limit, a signal from the main process, or a crash.
