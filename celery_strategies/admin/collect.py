@@ -382,6 +382,7 @@ class Collector:
             unique_keys=count_keys(self.store, name),
             failed_dropped=stored.evicted,
             usage=usage,
+            intervals=intervals,
             usage_counters=counters,
         )
         return add_waits(self.reader, queue, stored, self.now)

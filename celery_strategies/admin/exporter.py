@@ -15,14 +15,14 @@ from prometheus_client.core import Metric as MetricFamily
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
-from celery_strategies.admin.checks.crowding import find_crowding
+from celery_strategies.admin.checks.capacity import find_unexplained_crowding
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.formatting import OTHERS
 from celery_strategies.admin.snapshot import COUNTED_STATES, Partition, Queue, Snapshot
 from celery_strategies.broker.models.stats import BOUNDS, OutcomeKind
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.stats.models import Histogram, Usage
+from celery_strategies.stats.models import Histogram, Usage, add_up_by_name
 
 logger = logging.getLogger(__name__)
 
@@ -74,6 +74,16 @@ METRICS = {
     "up": Metric("1 if Redis is reachable. If 0, no other metric is exported."),
     "workers": Metric("Live workers."),
     "slots": Metric("Slots of all live workers."),
+    "worker_attempts": Metric(
+        "Attempts that have ended on a live worker in the last five minutes.", ("worker",)
+    ),
+    "worker_failure_ratio": Metric(
+        "Failed jobs as a fraction of those that have ended there in that time. Absent if none has.",
+        ("worker",),
+    ),
+    "worker_mean_runtime_seconds": Metric(
+        "Mean run time of those attempts. Absent without any.", ("worker",)
+    ),
     "jobs": Metric(
         "Jobs by state: waiting, scheduled, throttled, paused, running or failed.",
         ("queue", "state"),
@@ -192,12 +202,15 @@ class MetricsCollector(Collector):
         try:
             with connect(self.app) as store:
                 snapshot = collect_snapshot(self.app, store)
+                crowding = find_unexplained_crowding(self.app, store, snapshot)
         except (StrategiesError, ImproperlyConfigured) as error:
             logger.warning("Cannot collect metrics: %s", error)
             families["up"].add_metric((), 0)
             return [families["up"]]
         for name, labels, value in self._iter_samples(snapshot):
             families[name].add_metric(labels, value)
+        for each in crowding[: self.max_series]:
+            families["tenant_crowding"].add_metric((each.queue, _get_label(each.tenant)), 1)
         if not snapshot.partitions:
             families = {
                 name: family for name, family in families.items() if "partition" not in name
@@ -220,14 +233,13 @@ class MetricsCollector(Collector):
         yield "up", (), 1
         yield "workers", (), len(workers)
         yield "slots", (), sum(worker.slots for worker in workers)
+        yield from _iter_worker_samples(snapshot)
         # A total that lacks a partition would make an autoscaler stop workers, and a counter go back.
         for queue in snapshot.get_complete_queues():
             yield from self._iter_queue_samples(snapshot, queue)
             yield from self._iter_usage_samples(snapshot, queue)
         for partition in snapshot.partitions.values():
             yield from _iter_partition_samples(partition)
-        for crowding in find_crowding(snapshot)[: self.max_series]:
-            yield "tenant_crowding", (crowding.queue, _get_label(crowding.tenant)), 1
         for task in snapshot.tasks.values():
             if task.paused_until:
                 yield "task_paused", (task.name,), 1
@@ -317,6 +329,19 @@ def _get_label(tenant: str | None) -> str:
 def _count_wanted_slots(snapshot: Snapshot, queue: Queue) -> int:
     """Return the number of a queue's jobs that run on live workers, or that could start now."""
     return sum(job.worker_is_alive for job in queue.running_jobs) + snapshot.count_ready_jobs(queue)
+
+
+def _iter_worker_samples(snapshot: Snapshot) -> Iterator[_Sample]:
+    """Yield the samples of the live workers. Those with one name are summed, since a series must not repeat."""
+    alive = (worker for worker in snapshot.workers if worker.is_alive)
+    for name, usage in add_up_by_name(
+        {worker.name: snapshot.worker_usage[worker.id]} for worker in alive
+    ).items():
+        yield "worker_attempts", (name,), usage.attempts
+        if usage.failure_rate is not None:
+            yield "worker_failure_ratio", (name,), usage.failure_rate
+        if usage.mean_runtime is not None:
+            yield "worker_mean_runtime_seconds", (name,), usage.mean_runtime
 
 
 def _iter_partition_samples(partition: Partition) -> Iterator[_Sample]:

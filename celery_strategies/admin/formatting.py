@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
+from typing import NamedTuple
 
 from celery_strategies.admin.models import CancelResult, Job, OperationResult
 from celery_strategies.admin.snapshot import Snapshot, Wait, get_percent
@@ -15,6 +16,7 @@ from celery_strategies.broker.models.messages import get_section
 from celery_strategies.broker.operations.audit import AuditEntry
 from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.operations.limits import Limit
+from celery_strategies.errors import truncate_line
 from celery_strategies.utils import SECONDS_PER_UNIT
 from celery_strategies.utils import format_count as format_count
 from celery_strategies.utils import format_rate as format_rate
@@ -34,16 +36,24 @@ HISTORY_HINT = (
 MAX_LISTED_NAMES = 3
 #: A key, a string or a bracket in the ``repr`` of a dict.
 _REPR_TOKEN = re.compile(r"'(?P<key>\w+)': |'(?:[^'\\]|\\.)*'?|(?P<open>[(\[{])|(?P<close>[)\]}])")
-#: The units of a long duration, with their seconds.
-LONG_UNITS = (("days", 86400), ("h", 3600), ("min", 60))
 
 
-def format_duration(seconds: float) -> str:
-    """Format a duration, such as ``3.2 s`` or ``14 min``."""
+class TimeUnit(NamedTuple):
+    """A unit of durations."""
+
+    name: str
+    seconds: float
+
+
+LONG_UNITS = (TimeUnit("days", 86400), TimeUnit("h", 3600), TimeUnit("min", 60))
+
+
+def format_duration(seconds: float, decimals: int = 1) -> str:
+    """Format a duration, such as ``3.2 s`` or ``14 min``. Only seconds have *decimals*."""
     for unit, length in LONG_UNITS:
         if seconds >= 2 * length:
             return f"{seconds / length:.0f} {unit}"
-    return f"{max(0, seconds):.1f} s"
+    return f"{max(0, seconds):.{decimals}f} s"
 
 
 def format_runtime(seconds: float | None) -> str:
@@ -53,11 +63,40 @@ def format_runtime(seconds: float | None) -> str:
     return f"{1000 * seconds:.3g} ms" if seconds < 0.9995 else format_duration(seconds)
 
 
-def format_wait(wait: Wait | None) -> str:
-    """Format a queue wait, such as ``3.2 s`` or ``>= 21 min``."""
-    if wait is None or not wait.is_known:
+def choose_time_unit(durations: Iterable[float | None]) -> TimeUnit:
+    """Return a unit in which none of some durations is rounded away."""
+    known = list(filter(None, durations))
+    if known and max(known) < 1:
+        return TimeUnit("ms", 0.001)
+    shortest = min(known, default=0)
+    return next((unit for unit in LONG_UNITS if shortest >= 2 * unit.seconds), TimeUnit("s", 1))
+
+
+def format_in_unit(seconds: float | None, unit: TimeUnit) -> str:
+    """Format a duration in a unit from :func:`choose_time_unit`. None is unknown."""
+    if seconds is None:
         return UNKNOWN
-    return (">= " if wait.is_lower_bound else "") + format_duration(wait.seconds)
+    number = max(0, seconds) / unit.seconds
+    if unit.name == "ms" and number < 100:
+        return f"{number:.3g} ms"
+    if 0 < number < 1:
+        return f"{number:.{3 if number < 0.1 else 2}f} {unit.name}"
+    decimals = 1 if unit.name == "s" and number < 100 else 0
+    return f"{number:.{decimals}f} {unit.name}"
+
+
+def format_run_times(*durations: float | None) -> list[str]:
+    """Format durations that stand side by side in one unit, such as ``0.025 s`` and ``3.2 s``."""
+    unit = choose_time_unit(durations)
+    return [format_in_unit(seconds, unit) for seconds in durations]
+
+
+def format_wait(wait: Wait | None, unit: TimeUnit | None = None) -> str:
+    """Format a queue wait, such as ``3.2 s`` or ``>= 21 min``. If no job waits, there is no figure."""
+    if wait is None or not wait.seconds:
+        return UNKNOWN
+    text = format_in_unit(wait.seconds, unit) if unit else format_duration(wait.seconds)
+    return f">= {text}" if wait.is_lower_bound else text
 
 
 def format_throughput(per_second: float | None) -> str:
@@ -200,7 +239,7 @@ def format_age(time: float | None, now: float) -> str:
 def build_command(name: str, **options: str | None) -> str:
     """Return a command with those options that have a value. Names are untrusted, so they are quoted for a shell."""
     words = [word for key, value in options.items() if value for word in (f"--{key}", value)]
-    return f"celery strategies {name} {shlex.join(words)}"
+    return f"celery strategies {name} {shlex.join(words)}".rstrip()
 
 
 def format_command(hint: str, app_option: str | None) -> str:
@@ -242,3 +281,8 @@ def format_names(names: Sequence[str], total: int | None = None) -> str:
     """Join the first few names, as in ``a, b, c and 7 more``. Pass *total* if *names* is already truncated."""
     omitted = (total or len(names)) - MAX_LISTED_NAMES
     return ", ".join(names[:MAX_LISTED_NAMES]) + (f" and {omitted:,} more" if omitted > 0 else "")
+
+
+def format_subjects(noun: str, names: Sequence[str]) -> str:
+    """Name some queues, tenants, tasks or workers, as in ``tenant acme``. Long names are cut."""
+    return f"{noun}{'' if len(names) == 1 else 's'} {format_names(list(map(truncate_line, names)))}"

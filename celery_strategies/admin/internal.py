@@ -8,7 +8,14 @@ from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.workers import RegisteredWorker
 from celery_strategies.checks import Finding
 from celery_strategies.stats.buckets import RESOLUTIONS
-from celery_strategies.stats.models import COUNTERS, Stats, Usage, UsageByTenant
+from celery_strategies.stats.models import (
+    COUNTERS,
+    Stats,
+    Usage,
+    UsageByTenant,
+    WorkerUsage,
+    fill_backlogs,
+)
 
 __all__ = [
     "COUNTERS",
@@ -20,5 +27,7 @@ __all__ = [
     "Target",
     "Usage",
     "UsageByTenant",
+    "WorkerUsage",
+    "fill_backlogs",
     "normalize_tenant",
 ]

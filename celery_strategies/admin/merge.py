@@ -84,6 +84,7 @@ def _merge_queues(parts: list[Queue]) -> Queue:
         "consumers",
         "standby",
         "stopped_sequences",
+        "intervals",
     )
     fields: dict[str, Any] = {name: _concatenate(parts, name) for name in lists}
     return replace(

@@ -18,7 +18,14 @@ from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.operations.workers import RegisteredWorker, RunningJob
 from celery_strategies.errors import StrategiesError, suggest_name
-from celery_strategies.stats.models import Stats, Usage, UsageByTenant, UsageCounters
+from celery_strategies.stats.models import (
+    Stats,
+    Usage,
+    UsageByTenant,
+    UsageCounters,
+    WorkerUsage,
+    add_up_by_name,
+)
 
 #: More than the three retries that Celery allows a job by default.
 MIN_FLAGGED_RETRIES = 4
@@ -299,6 +306,8 @@ class Queue:
     starving_behind: list[str] = field(default_factory=list)
     #: In the last five minutes or so, or in the period that was passed to ``collect_snapshot``.
     usage: UsageByTenant = field(default_factory=UsageByTenant)
+    #: The intervals of which ``usage`` is the total. On a cluster, those of all partitions follow each other.
+    intervals: list[UsageByTenant] = field(default_factory=list)
     usage_counters: UsageCounters = field(default_factory=UsageCounters)
     stopped_sequences: list[StoppedSequence] = field(default_factory=list)
 
@@ -425,6 +434,17 @@ class Snapshot:
     def tenant_pauses(self) -> dict[str, Limit]:
         """Those of ``tenant_limits`` that are paused."""
         return {name: limit for name, limit in self.tenant_limits.items() if limit.paused_until}
+
+    @cached_property
+    def worker_usage(self) -> dict[str, WorkerUsage]:
+        """What each worker has run in the period of the queues' ``usage``, by id. Some of them may have gone."""
+        idle = {
+            worker.id: WorkerUsage(
+                name=worker.name, started_at=worker.started_at, seen_at=worker.last_heartbeat
+            )
+            for worker in self.workers
+        }
+        return add_up_by_name([idle, *(queue.usage.workers for queue in self.queues.values())])
 
     @property
     def parts(self) -> dict[str, Snapshot]:

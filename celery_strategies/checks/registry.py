@@ -14,7 +14,7 @@ others need a snapshot of all queues. ``status`` runs ``server``, ``jobs`` and `
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal, TypeVar
 
@@ -67,6 +67,8 @@ class Finding:
     config: tuple[str, ...] = ()
     #: About how many jobs it concerns now. That ranks a retry storm above a paused tenant who has no jobs.
     jobs: int = field(default=0, compare=False)
+    #: The tenants whose ``crowding`` is an effect of this problem. Those findings are left out.
+    explains_crowding: frozenset[str] = field(default=frozenset(), compare=False)
 
     @property
     def is_advice(self) -> bool:
@@ -79,8 +81,9 @@ class Finding:
         return (
             self.check in ADVICE,
             not self.is_error,
-            self.check != "dead worker",
+            self.check != "restarts",
             -self.jobs,
+            self.check != "dead worker",
             self.check != "memory",
             not self.target,
         )
@@ -98,6 +101,16 @@ class Finding:
 def remove_silenced(findings: Iterable[Finding], settings: Settings) -> list[Finding]:
     """Return the findings that ``strategies_silenced_checks`` does not name."""
     return [finding for finding in findings if finding.check not in settings.silenced_checks]
+
+
+def remove_effects(findings: Collection[Finding]) -> list[Finding]:
+    """Return the findings without those that another one explains."""
+    tenants = {tenant for finding in findings for tenant in finding.explains_crowding}
+    return [
+        finding
+        for finding in findings
+        if finding.check != "crowding" or finding.target["tenant"] not in tenants
+    ]
 
 
 def register(scope: Scope) -> Callable[[CheckT], CheckT]:

@@ -13,7 +13,14 @@ from click.core import ParameterSource
 from celery_strategies import features
 from celery_strategies.admin import Client
 from celery_strategies.admin.checks.doctor import Checker
-from celery_strategies.admin.formatting import UNKNOWN, format_count, format_fraction, format_names
+from celery_strategies.admin.formatting import (
+    UNKNOWN,
+    choose_time_unit,
+    format_count,
+    format_fraction,
+    format_in_unit,
+    format_names,
+)
 from celery_strategies.admin.recording import record_jobs
 from celery_strategies.cli.options import (
     CLIContext,
@@ -31,7 +38,6 @@ from celery_strategies.cli.output import (
     show_progress,
 )
 from celery_strategies.cli.serializers import serialize_finding
-from celery_strategies.cli.tables import Seconds, choose_time_unit, format_seconds
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError, suggest_name
 from celery_strategies.settings import Settings, load_settings
 from celery_strategies.simulation.replay import LoggedJob, compare_disciplines, read_log
@@ -171,7 +177,7 @@ def _print_replay(
     columns = {"recorded": "recorded", "fifo": "stock Celery", kind: f"fair share by {kind}"}
     columns = {name: title for name, title in columns.items() if name in rows[0].waits}
     waits = [wait for row in rows for name in columns for wait in row.waits.get(name, ())]
-    unit = choose_time_unit(list(filter(None, waits)))
+    unit = choose_time_unit(waits)
     print_line(f"Time until a job starts (p50 / p95), on {format_count(slots, 'slot')}:")
     print_table(
         ("tenant", "jobs", "of run time", *columns.values(), ""),
@@ -181,9 +187,7 @@ def _print_replay(
                 row.jobs,
                 format_fraction(row.share),
                 *(
-                    " / ".join(
-                        format_seconds(Seconds(wait), *unit) for wait in row.waits.get(name, ())
-                    )
+                    " / ".join(format_in_unit(wait, unit) for wait in row.waits.get(name, ()))
                     or UNKNOWN
                     for name in columns
                 ),

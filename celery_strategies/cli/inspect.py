@@ -43,8 +43,8 @@ ACTIVITY_HEADERS = ("throughput", "failure rate", "retry rate")
 def status(client: Client, watch: bool, as_json: bool) -> None:
     """Show what is wrong, the queues, the tasks and the workers.
 
-    Wait is the age of the oldest waiting job, also if it waits for a limit. Throughput, rates and run times
-    cover the last five minutes. "-" means unknown, or that nothing has happened from which to compute the figure.
+    Wait is the age of the oldest waiting job, also if it waits for a limit. Throughput, attempts, rates and
+    run times cover the last five minutes. "-" means unknown, or that there is nothing to compute the figure from.
     """
     checker = Checker(client.app)
     while True:
@@ -92,23 +92,20 @@ def _print_partitions(snapshot: Snapshot) -> None:
 
 
 def _print_queues(snapshot: Snapshot) -> None:
-    """Print the jobs of each queue, and then what its workers do."""
-    queues = snapshot.queues.values()
+    """Print the jobs of each queue, and what its workers do."""
     rows: list[tuple[Cell, ...]] = [
         (
             queue.name,
             *(queue.counts[state] for state in COUNTED_STATES),
             Seconds.from_wait(queue.wait),
+            len(queue.consumers),
+            *_format_activity(queue.activity),
+            _format_notes(queue),
         )
-        for queue in queues
+        for queue in snapshot.queues.values()
     ]
-    print_table(("queue", *(state.value for state in COUNTED_STATES), "wait"), rows)
-    click.echo()
-    rows = [
-        (queue.name, len(queue.consumers), *_format_activity(queue.activity), _format_roles(queue))
-        for queue in queues
-    ]
-    print_table(("queue", "consumers", *ACTIVITY_HEADERS, ""), rows)
+    states = (state.value for state in COUNTED_STATES)
+    print_table(("queue", *states, "wait", "consumers", *ACTIVITY_HEADERS, ""), rows)
 
 
 def _format_activity(activity: Activity) -> tuple[Cell, ...]:
@@ -141,27 +138,46 @@ def _print_workers(snapshot: Snapshot) -> None:
         age = format_age(worker.last_heartbeat, snapshot.now)
         heartbeat = f"{age} ago" if worker.status == "alive" else f"{age} ago: {worker.status}"
         slots = f"{len(worker.running_jobs)} of {worker.slots} busy"
+        usage = snapshot.worker_usage[worker.id]
         row = (
             worker.name,
             heartbeat,
             slots,
+            usage.attempts,
+            format_fraction(usage.failure_rate),
+            Seconds(usage.mean_runtime),
             worker.pool,
             worker.strategy,
             worker.release,
             ",".join(worker.queues),
         )
         rows.append((*row, snapshot.get_partition_name(worker)) if snapshot.partitions else row)
-    headers = ("worker", "heartbeat", "slots", "pool", "strategy", "release", "queues")
+    headers = (
+        "worker",
+        "heartbeat",
+        "slots",
+        "attempts",
+        "failure rate",
+        "mean",
+        "pool",
+        "strategy",
+        "release",
+        "queues",
+    )
     print_table((*headers, "partition") if snapshot.partitions else headers, rows)
 
 
-def _format_roles(queue: Queue) -> str:
-    """Name the holder of a queue's lock, and its standby workers."""
+def _format_notes(queue: Queue) -> str:
+    """Name the holder of a queue's lock and its standby workers, and count the failed jobs that are gone."""
     notes = []
     if queue.lock_holder:
         notes.append(f"locked by {queue.lock_holder}")
     if queue.standby:
         notes.append(f"standby: {', '.join(worker.name for worker in queue.standby)}")
+    if queue.failed_dropped:
+        notes.append(
+            f"the retention has dropped {format_count(queue.failed_dropped, 'failed job')}"
+        )
     return "; ".join(notes)
 
 

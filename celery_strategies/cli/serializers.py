@@ -35,7 +35,7 @@ def serialize_status(snapshot: Snapshot) -> dict[str, object]:
             name: _serialize_queue(snapshot, queue) for name, queue in snapshot.queues.items()
         },
         "tasks": {name: serialize_task(task) for name, task in snapshot.tasks.items()},
-        "workers": [_serialize_worker(worker) for worker in snapshot.workers],
+        "workers": [_serialize_worker(snapshot, worker) for worker in snapshot.workers],
         "tenant_pauses": {
             name: limit.paused_until for name, limit in snapshot.tenant_pauses.items()
         },
@@ -125,7 +125,8 @@ def _serialize_counts(snapshot: Snapshot, queue: Queue) -> dict[str, int]:
     return {**counts, "ready": snapshot.count_ready_jobs(queue)}
 
 
-def _serialize_worker(worker: RegisteredWorker) -> dict[str, object]:
+def _serialize_worker(snapshot: Snapshot, worker: RegisteredWorker) -> dict[str, object]:
+    usage = snapshot.worker_usage[worker.id]
     return {
         "name": worker.name,
         "pid": worker.pid,
@@ -138,6 +139,9 @@ def _serialize_worker(worker: RegisteredWorker) -> dict[str, object]:
         "queues": worker.queues,
         "slots": worker.slots,
         "running": len(worker.running_jobs),
+        "attempts": usage.attempts,
+        "failure_rate": usage.failure_rate,
+        "mean_run_time": usage.mean_runtime,
         "release": worker.release,
         "celery_release": worker.celery_release,
     }

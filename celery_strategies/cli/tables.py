@@ -1,4 +1,4 @@
-"""Lay out the tables of the commands, with one unit in each column. This module prints nothing."""
+"""Lay out the tables of the commands, with one unit for all durations of a table. This module prints nothing."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import textwrap
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, TypeAlias
 
-from celery_strategies.admin.formatting import LONG_UNITS, UNKNOWN
+from celery_strategies.admin.formatting import TimeUnit, choose_time_unit, format_in_unit
 from celery_strategies.admin.snapshot import Wait
 from celery_strategies.utils import SECONDS_PER_UNIT, choose_rate_unit, format_rate
 
@@ -23,8 +23,8 @@ class Seconds(NamedTuple):
 
     @classmethod
     def from_wait(cls, wait: Wait | None) -> Seconds:
-        """Return the cell for the wait of a queue or a tenant."""
-        return cls(*wait) if wait and wait.is_known else cls(None)
+        """Return the cell for the wait of a queue or a tenant. If no job waits, there is no figure."""
+        return cls(*wait) if wait and wait.seconds else cls(None)
 
 
 class Rate(NamedTuple):
@@ -44,10 +44,13 @@ def lay_out(
     """Yield the lines of a table. The columns that exceed a *width* continue on an indented line below each row."""
     from rich.cells import cell_len
 
+    time_unit = choose_time_unit(
+        cell.value for row in rows for cell in row if isinstance(cell, Seconds)
+    )
     columns = []
     for index, header in enumerate(headers):
         cells = [row[index] for row in rows]
-        texts = [sanitize(text) for text in (header, *_format_column(cells))]
+        texts = [sanitize(text) for text in (header, *_format_column(cells, time_unit))]
         size = max(map(cell_len, texts))
         is_number = any(isinstance(cell, int) for cell in cells)
         padded = ((text, " " * (size - cell_len(text))) for text in texts)
@@ -87,10 +90,8 @@ def _split_columns(sizes: Sequence[int], width: int | None) -> list[list[int]]:
     return bands
 
 
-def _format_column(cells: Sequence[Cell]) -> Iterator[str]:
-    """Yield the text of each cell. The shortest duration and the slowest rate decide the units."""
-    durations = [cell.value for cell in cells if isinstance(cell, Seconds) and cell.value]
-    time_unit = choose_time_unit(durations)
+def _format_column(cells: Sequence[Cell], time_unit: TimeUnit) -> Iterator[str]:
+    """Yield the text of each cell. The slowest rate decides the unit of all rates."""
     units = (
         choose_rate_unit(cell.interval)
         for cell in cells
@@ -99,34 +100,10 @@ def _format_column(cells: Sequence[Cell]) -> Iterator[str]:
     rate_unit = max(units, key=SECONDS_PER_UNIT.__getitem__, default=None)
     for cell in cells:
         if isinstance(cell, Seconds):
-            yield format_seconds(cell, *time_unit)
+            yield (">= " if cell.is_lower_bound else "") + format_in_unit(cell.value, time_unit)
         elif isinstance(cell, Rate):
             yield format_rate(cell.interval, rate_unit) or ""
         elif isinstance(cell, int):
             yield f"{cell:,}"
         else:
             yield cell or ""
-
-
-def choose_time_unit(durations: Sequence[float]) -> tuple[str, float]:
-    """Return a unit in which none of some durations is rounded away, and its length in seconds."""
-    if durations and max(durations) < 0.1:
-        return "ms", 0.001
-    shortest = min(durations, default=0)
-    return next(((unit, length) for unit, length in LONG_UNITS if shortest >= 2 * length), ("s", 1))
-
-
-def format_seconds(cell: Seconds, unit: str, length: float) -> str:
-    """Format a duration in a unit from ``choose_time_unit``."""
-    if cell.value is None:
-        return UNKNOWN
-    number = max(0, cell.value) / length
-    if unit == "ms":
-        text = f"{number:.3g}"
-    elif 0 < number < 0.1:
-        text = f"{number:.3f}"
-    elif unit == "s" and number < 100:
-        text = f"{number:.1f}"
-    else:
-        text = f"{number:.0f}"
-    return f">= {text} {unit}" if cell.is_lower_bound else f"{text} {unit}"

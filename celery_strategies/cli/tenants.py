@@ -7,7 +7,7 @@ from collections.abc import Callable
 import click
 
 from celery_strategies.admin import Client
-from celery_strategies.admin.checks.crowding import find_crowding
+from celery_strategies.admin.checks.capacity import find_unexplained_crowding
 from celery_strategies.admin.formatting import (
     OTHERS,
     format_concurrency,
@@ -88,7 +88,7 @@ def tenants(
         print_table(headers, list(map(_format_jobs, rows)), max_rows)
     if not usage.total.is_empty:
         _print_usage(scope, usage, max_rows, tenant)
-    for crowding in find_crowding(snapshot):
+    for crowding in find_unexplained_crowding(client.app, client.store, snapshot):
         if queue in (None, crowding.queue, *(waiter.queue for waiter in crowding.waiters)):
             click.echo()
             print_line(crowding.message)

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from dataclasses import replace
+from collections.abc import Callable
 from datetime import datetime
 from functools import cached_property, partial
 from typing import Literal, NamedTuple
 
 from flask import g, request
 
-from celery_strategies.admin.formatting import format_runtime, format_throughput
-from celery_strategies.admin.internal import RESOLUTIONS, Stats, Usage, UsageByTenant
+from celery_strategies.admin.formatting import format_run_times, format_throughput
+from celery_strategies.admin.internal import RESOLUTIONS, Stats, Usage, UsageByTenant, fill_backlogs
+from celery_strategies.admin.slots import SlotHistory
 from celery_strategies.admin.snapshot import Activity, Snapshot
 from celery_strategies.web.context import Dashboard, get_dashboard
 
@@ -28,7 +28,6 @@ MIN_STEP_SECONDS = 15
 FORMATS: dict[str, Callable[[float | None], str]] = {
     "slots": "{:.2f}".format,
     "rate": format_throughput,
-    "seconds": format_runtime,
 }
 
 
@@ -42,6 +41,8 @@ class Line(NamedTuple):
     style: Literal["line", "dashed", "dotted", "area"]
     #: Returns the value for an interval, or for the whole range. None is a gap.
     measure: Callable[[UsageByTenant], float | None]
+    #: For the legend, in place of the value of the whole range.
+    legend: str | None = None
 
 
 class Charts:
@@ -77,13 +78,21 @@ class Charts:
         )
         cache = get_dashboard().cache(_read_history, finest.retention)
         parts = defaultdict[float, list[UsageByTenant]](list)
+        #: The backlog when the first interval began.
+        self._backlog_before = 0
         for name, intervals in (cache.get() or {}).items():
-            for measured in _fill_backlogs(intervals) if queue in (None, name) else ():
+            if queue not in (None, name):
+                continue
+            filled = list(fill_backlogs(intervals))
+            self._backlog_before += _get_backlog_before(filled, start, finest.interval)
+            for measured in filled:
                 if measured.end > start and (end is None or measured.start < end):
                     parts[measured.start // finest.interval].append(measured)
         g.warning = g.warning or cache.error
         self._intervals = [UsageByTenant.add_up_queues(parts[number]) for number in sorted(parts)]
         queues = snapshot.select_queues(queue) if queue in (None, *snapshot.queues) else []
+        self._queues = queues
+        self._now = snapshot.now
         #: The time and the backlog of the snapshot, if the range reaches until then.
         self._latest = (
             (snapshot.now, sum(queue.counts.backlog for queue in queues))
@@ -94,12 +103,9 @@ class Charts:
         self.is_backlog_stale = any(
             queue.counts.backlog and not queue.consumers for queue in queues
         )
-        self.steps: list[UsageByTenant] = []
-        for interval in self._intervals:
-            step = interval
-            if self.steps and min(step.seconds, self.steps[-1].seconds) < MIN_STEP_SECONDS:
-                step = UsageByTenant.add_up([self.steps.pop(), step])
-            self.steps.append(step)
+        #: The backlog at the end of each interval, by that time.
+        self._backlogs = {interval.end: interval.backlog or 0 for interval in self._intervals}
+        self.steps = _join_short_intervals(self._intervals)
         #: It consists of whole intervals, so it can exceed the range.
         self.whole = UsageByTenant.add_up(self.steps)
 
@@ -128,8 +134,10 @@ class Charts:
             colors[name] = next(color for color in candidates if color not in colors.values())
         return colors
 
-    def draw_slots(self, tenant: str | None = None) -> dict[str, object] | None:
-        """Return the stacked chart of slots. It names the heaviest tenants, or only *tenant*."""
+    def draw_slots(
+        self, tenant: str | None = None, *, with_available: bool = False
+    ) -> dict[str, object] | None:
+        """Return the stacked chart of slots in use. It names the heaviest tenants, or only *tenant*."""
         colors: dict[str | None, int | str] = dict([*self.colors.items(), (None, "untenanted")])
         if tenant:
             colors = {tenant: colors.get(tenant, "blue")}
@@ -147,14 +155,47 @@ class Charts:
             for name, color in colors.items()
             if name in self.whole.tenants
         ]
-        return self._draw("slots", *lines, Line("others", "others", "area", measure_others))
+        lines.append(Line("others", "others", "area", measure_others))
+        if with_available:
+            lines.append(self._build_available_line())
+        return self._draw("slots", *lines)
+
+    def draw_all_slots(self) -> dict[str, object] | None:
+        """Return the chart of slots in use and available, for queues without tenants."""
+        in_use = Line("in use", "blue", "area", lambda step: step.get_mean_slots(step.total))
+        return self._draw("slots", in_use, self._build_available_line())
+
+    def _build_available_line(self) -> Line:
+        slots = SlotHistory.build(self._queues, self._intervals, self._now)
+        now = f"{slots.current:,} now" if self._latest else None
+        return Line(
+            "available",
+            "available",
+            "dashed",
+            lambda step: slots.get_mean(step.start, step.end),
+            now,
+        )
 
     def draw_throughput(self, task: str | None = None) -> dict[str, object] | None:
-        """Return the chart of the attempts of all tasks, or of one."""
+        """Return the chart of the attempts of one task, or of all tasks beside the arrivals."""
         ended = Line("ended", "blue", "line", partial(_get_rate, task, "attempts"))
         failed = Line("failed", "red", "dashed", partial(_get_rate, task, "failed"))
         retried = Line("retried", "orange", "dotted", partial(_get_rate, task, "retried"))
-        return self._draw("rate", ended, failed, retried)
+        if task is not None:  # The backlog is not recorded by task.
+            return self._draw("rate", ended, failed, retried)
+        arrived = Line("arrived", "green", "dashed", self._get_arrival_rate)
+        return self._draw("rate", ended, arrived, failed, retried)
+
+    def _get_arrival_rate(self, step: UsageByTenant) -> float:
+        """Return the starts plus the growth of the backlog, per second. Retries arrive too."""
+        before = self._backlogs.get(step.start, self._backlog_before)
+        growth = self._backlogs.get(step.end, before) - before
+        return max(0, step.total.starts + growth) / max(1, step.seconds)
+
+    def draw_run_times(self) -> dict[str, object] | None:
+        """Return the chart of the mean run time of the attempts that have ended."""
+        mean = Line("mean", "blue", "line", lambda step: _get_stats(None, step).mean_runtime)
+        return self._draw("seconds", mean)
 
     def draw_waits(self, tenant: str | None = None) -> dict[str, object] | None:
         """Return the chart of the waits of all tenants, or of one."""
@@ -195,33 +236,43 @@ class Charts:
         return {"unit": "jobs", "times": times, "lines": lines}
 
     def _draw(self, unit: str, *lines: Line) -> dict[str, object] | None:
-        """Return the data for ``static/charts.js``, or None if nothing was measured. *unit* is a key of ``FORMATS``."""
+        """Return the data for ``static/charts.js``, or None if nothing was measured."""
         if not self.steps or lines[0].measure(self.whole) is None:
             return None
         # Each step is drawn from its start to its end, so that one between two gaps is visible too.
         times = [time for step in self.steps for time in (step.start, round(step.end - 0.001, 3))]
+        overall = [line.measure(self.whole) for line in lines]
+        legend = format_run_times(*overall) if unit == "seconds" else map(FORMATS[unit], overall)
         data = [
             {
                 "label": label,
                 "color": color,
                 "style": style,
                 "values": [value for step in self.steps for value in [measure(step)] * 2],
-                "overall": FORMATS[unit](measure(self.whole)),
+                "overall": own_text or text,
             }
-            for label, color, style, measure in lines
+            for (label, color, style, measure, own_text), text in zip(lines, legend, strict=True)
         ]
         return {"unit": unit, "times": times, "lines": data}
 
 
-def _fill_backlogs(intervals: list[UsageByTenant]) -> Iterator[UsageByTenant]:
-    """Yield a queue's intervals. One without a report has the backlog of the one before it."""
-    backlog = 0
+def _join_short_intervals(intervals: list[UsageByTenant]) -> list[UsageByTenant]:
+    """Return the steps of the charts."""
+    steps: list[UsageByTenant] = []
     for interval in intervals:
-        if interval.backlog is None:
-            yield replace(interval, backlog=backlog, peak_backlog=backlog)
+        if steps and min(interval.seconds, steps[-1].seconds) < MIN_STEP_SECONDS:
+            steps[-1] = UsageByTenant.add_up([steps[-1], interval])
         else:
-            backlog = interval.backlog
-            yield interval
+            steps.append(interval)
+    return steps
+
+
+def _get_backlog_before(intervals: list[UsageByTenant], time: float, length: int) -> int:
+    """Return a queue's backlog at the start of the interval that has a time. *length* is that of an interval."""
+    earlier = [interval for interval in intervals if interval.end <= time]
+    if not earlier and intervals and intervals[0].start <= time // length * length:
+        earlier = intervals[:1]  # The one before it is no longer kept.
+    return (earlier[-1].backlog or 0) if earlier else 0
 
 
 def _get_stats(task: str | None, step: UsageByTenant) -> Stats:

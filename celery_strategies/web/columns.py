@@ -5,7 +5,7 @@ from __future__ import annotations
 from operator import attrgetter, methodcaller
 
 from celery_strategies.admin import FailureGroup, JobState
-from celery_strategies.admin.internal import Limit, RegisteredWorker
+from celery_strategies.admin.internal import Limit, RegisteredWorker, WorkerUsage
 from celery_strategies.admin.snapshot import COUNTED_STATES, Queue, Task, TenantState, Wait
 from celery_strategies.admin.tenants import TenantRow
 from celery_strategies.web.tables import Column
@@ -31,7 +31,7 @@ DEFINITIONS = {
     "throughput": "The attempts that end in a minute, over the chosen period or else the last five minutes.",
     "failure rate": "Failed jobs as a share of those that succeeded or failed, in the same time.",
     "retry rate": "Attempts that ended with a retry, as a share of all attempts in the same time.",
-    "attempts": "Runs of the task that have ended in the period, with any outcome.",
+    "attempts": "Runs that have ended with any outcome, over the chosen period or else the last five minutes.",
     "mean run time": "Of the attempts that have ended in the same time.",
     "p95": "95 % of those attempts ended within this time.",
     "busy slots": "Slots of live workers that have reserved a job.",
@@ -70,7 +70,7 @@ UNITS = {
 
 
 def _get_seconds(wait: Wait | None) -> float | None:
-    """Return a wait's seconds, or None if ``format_wait`` shows it as unknown."""
+    """Return a wait's seconds, or None if it is unknown."""
     return wait.seconds if wait and wait.is_known else None
 
 
@@ -120,14 +120,17 @@ TASK_COLUMNS: list[Column[Task]] = [
     ),
     Column("p95", lambda task: task.activity.recent and task.activity.recent.p95_runtime),
 ]
-WORKER_COLUMNS: list[Column[RegisteredWorker]] = [
-    Column("worker", lambda worker: worker.name, is_text=True),
-    Column("queues", lambda worker: ", ".join(worker.queues), is_text=True),
-    Column("pool", lambda worker: worker.pool, is_text=True),
-    Column("strategy", lambda worker: worker.strategy, is_text=True),
-    Column("release", lambda worker: worker.release, is_text=True),
-    Column("busy slots", lambda worker: len(worker.running_jobs)),
-    Column("heartbeat", lambda worker: -worker.last_heartbeat),
+WORKER_COLUMNS: list[Column[tuple[RegisteredWorker, WorkerUsage]]] = [
+    Column("worker", lambda row: row[0].name, is_text=True),
+    Column("queues", lambda row: ", ".join(row[0].queues), is_text=True),
+    Column("pool", lambda row: row[0].pool, is_text=True),
+    Column("strategy", lambda row: row[0].strategy, is_text=True),
+    Column("release", lambda row: row[0].release, is_text=True),
+    Column("busy slots", lambda row: len(row[0].running_jobs)),
+    Column("attempts", lambda row: row[1].attempts),
+    Column("failure rate", lambda row: row[1].failure_rate),
+    Column("mean run time", lambda row: row[1].mean_runtime),
+    Column("heartbeat", lambda row: -row[0].last_heartbeat),
 ]
 LIMIT_COLUMNS: list[Column[Limit]] = [
     Column("limit", lambda limit: limit.name, is_text=True),

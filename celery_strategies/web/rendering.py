@@ -37,6 +37,8 @@ def configure_templates(flask_app: Flask, **options: bool) -> None:
     environment.tests["uuid"] = UUID_PATTERN.fullmatch
     environment.globals.update(
         options,
+        choose_time_unit=formatting.choose_time_unit,
+        format_run_times=formatting.format_run_times,
         url=build_url,
         current_url=build_current_url,
         suggest=suggest_names,

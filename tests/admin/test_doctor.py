@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
 from celery_strategies.admin.checks.doctor import run_checks
-from celery_strategies.broker.models import QueueOptions
+from celery_strategies.broker.models import QueueOptions, WorkerInfo
 from celery_strategies.broker.operations import diagnostics
 
 
@@ -58,7 +59,7 @@ def test_a_fair_share_mismatch_and_failed_jobs_are_reported(doctor, send, fake_w
     store.fail_job(fake_worker().fetch().tag, "unknown task")
     assert doctor(exit_code=0) == {
         "fair share": "the workers of jobs do not use fair share, but this app enables it",
-        "failed jobs": "jobs has 1 failed job, of which no worker could run 1",
+        "failed jobs": "no worker could run 1 failed job in queue jobs",
     }
 
 
@@ -245,3 +246,22 @@ def test_workers_that_start_or_stop_during_the_scan_are_not_missing(
     fake_worker("old")
     monkeypatch.setattr(diagnostics, "scan_keys", scan_during_deploy)
     assert diagnostics.find_unregistered_workers(store) == set()
+
+
+def test_a_worker_that_keeps_restarting_is_one_finding(store, clock, command):
+    def start(number, name="web1", lease=1):
+        info = WorkerInfo(name, started_at=clock.time(), queues=("jobs",), slots=1, lease=lease)
+        store.heartbeat(f"id{number}", info)
+
+    for number in range(3):  # These run side by side.
+        start(number, "twin", lease=600)
+        clock.advance(1)
+    for number in range(3, 7):
+        assert "restarts" not in command("status")
+        start(number)
+        clock.advance(20)
+    assert re.findall("(?m)^WARN .*", command("status")) == [
+        "WARN  restarts: worker web1 keeps restarting: 4 times in the last five minutes"
+    ]
+    clock.advance(120)
+    assert "restarts" not in command("status")

@@ -115,7 +115,7 @@ def test_without_timestamps_wait_is_unknown_and_then_a_lower_bound(
     assert ("oldest_wait_seconds", "jobs") not in get_samples(app)
     store.maintain_queues([QueueSpec("jobs")])
     stall(redis, "jobs", 21)
-    assert " >= 21 min\n" in command("status")
+    assert " >= 21 min " in command("status")
     assert get_samples(app)["oldest_wait_seconds", "jobs"] // MINUTE == 21
 
 
@@ -175,9 +175,9 @@ def test_recent_figures_forget_old_jobs(clock, send, make_worker, get_queue):
 
 
 def test_the_throughput_of_a_queue_without_our_workers_is_unknown(command, fake_worker):
-    assert command("status").splitlines()[4].split()[-3:] == ["-", "-", "-"]
+    assert command("status").splitlines()[1].split()[-3:] == ["-", "-", "-"]
     fake_worker()
-    assert command("status").splitlines()[4].split()[-3:] == ["0/m", "-", "-"]
+    assert command("status").splitlines()[1].split()[-3:] == ["0/m", "-", "-"]
 
 
 @pytest.mark.parametrize(

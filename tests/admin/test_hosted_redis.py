@@ -38,7 +38,7 @@ def restricted_worker(request, app, start_redis, make_worker, send):
 
 def test_doctor_and_the_worker_say_what_they_cannot_check(restricted_worker, command):
     found = {each["check"]: each["message"] for each in json.loads(command("doctor --json"))}
-    assert found.keys() == {"server", "failed jobs"}
+    assert found.keys() == {"server"}
     assert found["server"].startswith("cannot check the role, eviction policy")
     [finding] = checks.run("server", restricted_worker.context.store)
     assert finding.message == found["server"]

@@ -196,11 +196,11 @@ def test_more_room_for_a_queue_at_its_limit(
         assert fake_worker(slots=slots).fetch(1)
 
 
-def test_the_command_for_failed_jobs_shows_their_error(make_worker, send, command, remedy):
-    send("boom", "jobs", "fail")
+def test_the_command_for_failed_jobs_shows_their_error(make_worker, redis, command, remedy):
+    redis.client.lpush("jobs", "not a message")
     make_worker().drain()
     with remedy("jobs failures") as hint:
-        assert "ValueError" in command(hint)
+        assert "InvalidTaskError" in command(hint)
         command("jobs delete --state failed --force")
 
 

@@ -26,11 +26,11 @@ print(report.delay("acme").get(timeout=60))
 """
 #: A command's name, its arguments, and a part of its output. They run in this order.
 WITH_A_WORKER = [
-    ("status", "", "-> celery -A proj strategies jobs failures"),
+    ("status", "", "failure rate"),
     ("tasks", "", "proj.fail"),
     ("tenants", "", "bolt"),
     ("explain", "failed", "ValueError"),
-    ("doctor", "", "1 failed job"),
+    ("doctor", "", "No problems found"),
     ("jobs list", "--state scheduled", "hurried"),
     ("jobs failures", "", "ValueError"),
     ("jobs run-now", "hurried --force", "1 job made due"),

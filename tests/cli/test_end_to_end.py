@@ -28,9 +28,11 @@ def test_a_noisy_tenant_can_be_found_and_stopped(fair_share, command, send, make
     worker.drain()
     output = command("status")
     assert re.search(r"^jobs +2 +0 +0 +0 +2 +0 ", output, re.MULTILINE), output
-    assert re.search(r"consumers .*\njobs +1 ", output), output
+    assert re.search(r"consumers .*\njobs( +\d+){6} +[\d.]+ m?s +1 ", output), output
     assert re.search(
-        rf"^{worker.name} .* 2 of 2 busy  prefork  priority  [0-9.]+ +jobs$", output, re.MULTILINE
+        rf"^{worker.name} .* 2 of 2 busy +0 +- +- +prefork  priority  [0-9.]+ +jobs$",
+        output,
+        re.MULTILINE,
     )
     assert re.search(
         r"^whale +2 +0 +0 +2 +[\d.]+ m?s +1$", command("tenants --queue jobs"), re.MULTILINE
@@ -53,7 +55,7 @@ def test_a_noisy_tenant_can_be_found_and_stopped(fair_share, command, send, make
         == "tenant whale in jobs: limited to concurrency 1\n"
     )
     assert re.search(
-        r"^whale +0 +0 +0 +2 +0.0 s +0.5 +1$", command("tenants --queue jobs"), re.MULTILINE
+        r"^whale +0 +0 +0 +2 +- +0.5 +1$", command("tenants --queue jobs"), re.MULTILINE
     )
 
 

@@ -105,7 +105,7 @@ def test_a_lower_retention_needs_confirmation(command, failed):
         "Each queue keeps up to 1 failed job for 7 days, and all queues share 50 MB",
         "jobs: 1 job dropped so far",
     ]
-    assert "retention has dropped 1 more" in command("status")
+    assert "retention has dropped 1 failed job" in command("status")
 
 
 def test_the_warning_about_failed_jobs_ends_with_the_last_one(command, failed):

@@ -13,6 +13,7 @@ from celery_strategies.admin.formatting import (
     format_throughput,
     parse_duration,
 )
+from celery_strategies.admin.snapshot import Wait
 from celery_strategies.cli import COMMANDS, SECTIONS, jobs
 from celery_strategies.cli.tables import Rate, Seconds, lay_out
 from celery_strategies.settings import parse_limit_rule
@@ -25,16 +26,23 @@ def test_help_fits_80_columns_and_cuts_nothing(command, name):
     assert name or {f"{heading}:" for heading in SECTIONS} <= set(lines)
 
 
-def test_a_column_has_one_unit():
+def test_a_table_has_one_unit_of_time_and_one_of_rates():
     rows = [
         (Seconds(0.004), Seconds(180), Rate(0.1)),
         (Seconds(7200), Seconds(840, True), Rate(30)),
     ]
     assert list(lay_out(("mean", "wait", "rate"), rows, None)) == [
-        "mean     wait       rate",
-        "0.004 s  3 min      600/m",
-        "7200 s   >= 14 min  2/m",
+        "mean     wait      rate",
+        "0.004 s  180 s     600/m",
+        "7200 s   >= 840 s  2/m",
     ]
+    rows = [(Seconds(0.0249), Seconds(0.089)), (Seconds(0.05), Seconds(0.3))]
+    assert list(lay_out(("mean", "p95"), rows, None))[1:] == ["24.9 ms  89 ms", "50 ms    300 ms"]
+
+
+def test_a_queue_without_jobs_has_no_wait():
+    rows = [(Seconds.from_wait(Wait(600)),), (Seconds.from_wait(Wait(0)),)]
+    assert list(lay_out(("wait",), rows, None)) == ["wait", "10 min", "-"]
 
 
 @pytest.mark.parametrize("interval", [1e-7, 0.0007, 0.3, 7, 30, 4321, 86400, 777_777])

@@ -72,7 +72,7 @@ def test_dashboard_shows_who_floods_and_who_does_not_wait_until_interrupted(tmp_
         # A row of the overview has a tenant's mean slots, p95 wait, slots, backlog and wait.
         row = r"\S+ \S+ m?s \d+"
         for path, pattern in (
-            ("", rf"Bolt {row} [1-9]\d .* shop-\d+ {row} 0 0.0 s"),
+            ("", rf"Bolt {row} [1-9]\d .* shop-\d+ {row} 0 -"),
             ("", "Bolt uses up the limit tokens"),
             ("jobs", "Scheduled [1-9].* Throttled [1-9].* Failed [1-9].* Succeeded [1-9]"),
         ):

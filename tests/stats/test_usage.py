@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from unittest.mock import Mock
 
 import pytest
@@ -296,7 +297,8 @@ def test_a_worker_with_many_busy_queues_reports_less_often(make_worker, send, mo
     monkeypatch.setattr(reporter, "IDLE_REPORT_INTERVAL", 0)
     worker = make_worker("a,b,c,d,e,f,g,h,i")
     usage_reporter = reporter.UsageReporter(worker.context)
-    monkeypatch.setattr(reporter, "time", Mock(monotonic=lambda: usage_reporter._next_idle_report))
+    stopped = Mock(monotonic=lambda: usage_reporter._next_idle_report, time=time.time)
+    monkeypatch.setattr(reporter, "time", stopped)
     for busy, interval in {"abcde": 10, "ab": 5, "": 5}.items():
         for queue in busy:
             send("x", queue)
@@ -393,3 +395,44 @@ def test_the_run_of_a_killed_child_counts(start_worker, send, read, log):
     send("a", "jobs", "die", 2, tenant="acme")
     wait_until(lambda: read().usage.total.starts == 3)
     assert log.read() == ["a"] * 3
+
+
+def test_a_worker_counts_its_own_outcomes(app, worker, send, clock, read):
+    send("a b", "jobs", "fail")
+    send("c")
+    send("d", "jobs", "again", 1)
+    worker.drain()
+    [own] = read().usage.workers.values()
+    assert (own.name, own.slots) == (worker.name, 2)
+    assert (own.failed, own.succeeded, own.retried) == (2, 1, 1)
+
+
+def test_a_stopping_worker_counts_as_gone_although_it_still_reports(worker, send, clock, read):
+    send("a", "jobs", "work", 1)
+    worker.drain()
+    worker.context.table.worker.stopping = True
+    began_at = clock.time()
+    for _ in range(3):
+        worker.run_sidecar()
+        clock.advance(10)
+    [own] = read().usage.workers.values()
+    assert (own.seen_at, own.slot_seconds) == (began_at, 20)
+
+
+def test_processes_that_keep_dying_are_a_finding_although_no_job_fails(
+    start_worker, send, command, log
+):
+    start_worker(slots=2)
+    send("a b c", "jobs", "die", 1)
+    wait_until(
+        lambda: command("status").startswith("WARN  failures: 3 worker processes died during a job")
+    )
+    assert sorted(log.read()) == list("aabbcc")
+
+
+@pytest.mark.slow
+def test_a_time_limit_is_a_failure_of_the_worker_but_no_crash(start_worker, send, read):
+    start_worker()
+    send("a", "jobs", "work", 60, time_limit=0.5)
+    [own] = wait_until(lambda: [each for each in read().usage.workers.values() if each.attempts])
+    assert (own.failed, own.crashes) == (1, 0)

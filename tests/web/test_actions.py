@@ -183,7 +183,7 @@ def test_a_lower_retention_drops_failed_jobs_and_the_pages_say_so(
     assert 'value="30d"' in client.get(find_action(client, "failures", "Change retention")).text
     client.post("control?action=retention", max_jobs="1", max_bytes="9000", max_age="1h")
     assert collect_snapshot(app, store).retention == Retention(1, 9000, 3600)
-    assert "the retention has dropped 1 more" in client.read()
+    assert "Dropped 1 failed job, by the retention" in client.read("queue?name=jobs")
     assert "1 job dropped so far" in client.read("failures")
 
 

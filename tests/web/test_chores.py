@@ -17,7 +17,8 @@ def test_see_what_failed_and_retry_it(page, send, start_worker, log):
     send("boom", "jobs", "fail")
     log.wait(1)
     page.open()
-    page.click("jobs has 1 failed job")
+    page.click("1", selector="a[aria-label='failed: 1']")
+    page.click("ValueError")
     page.click("", "boom", "a.job-id")
     page.wait_for_text(r"has failed with ValueError: boom .* raise ValueError\(name\)")
     page.click("Retry")
@@ -25,7 +26,7 @@ def test_see_what_failed_and_retry_it(page, send, start_worker, log):
     page.click("Retry")
     page.wait_for_text("1 job retried")
     assert log.wait(2) == ["boom", "boom"]
-    assert page.clicks == 4
+    assert page.clicks == 5
 
 
 def test_list_and_delete_the_jobs_of_one_task(page, app, store, send):

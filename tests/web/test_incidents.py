@@ -152,23 +152,24 @@ class Incident(NamedTuple):
 
 
 INCIDENTS = {
+    # This fleet has no history. tests/admin/test_changes.py has the incidents of one that has.
     "flood": Incident(
-        flood, "flood", "acme has flooded queue jobs", "jobs list --tenant acme", True
+        flood, "backlog", "300 of the 3.. jobs .* tenant acme", "jobs list --tenant acme", True
     ),
     "too few slots": Incident(
-        too_few_slots, "slots", "too few slots", "add workers for queues? jobs", True
+        too_few_slots, "backlog", "no history", "if the run times are normal, add workers", True
     ),
     "long jobs": Incident(
-        long_jobs, "long jobs", "shop.export have held all 6 slots", "a queue with a limit", True
+        long_jobs, "backlog", "shop.export have held 6 of 6 slots", "--state running", True
     ),
     "too few slots for the plans": Incident(
-        too_few_slots_for_the_plans, "slots", "too few slots", "add workers", True
+        too_few_slots_for_the_plans, "backlog", "no history", "add workers", True
     ),
     "long jobs in most slots": Incident(
         long_jobs_in_most_slots,
-        "long jobs",
+        "backlog",
         "shop.export have held 5 of 6 slots",
-        "if they hang",
+        "--state running",
         True,
     ),
     "no worker": Incident(no_worker, "consumers", "no worker consumes reports", "-Q reports", True),
@@ -215,7 +216,10 @@ INCIDENTS = {
         retry_storm, "retries", "sync keeps being retried", "list --task shop.sync", True
     ),
     "failing task": Incident(
-        failing_task, "failing task", "sync is failing: 24 of 30", "failures --task shop.sync"
+        failing_task,
+        "failures",
+        "24 jobs failed with KeyError .* all in task shop.sync",
+        "failures --error KeyError --task shop.sync",
     ),
     "nearly full Redis": Incident(
         nearly_full_redis, "memory", "Redis is .. % full", "raise maxmemory"
@@ -282,7 +286,7 @@ def test_a_busy_fleet_with_tenants_at_their_plans_raises_no_alarm(app, shop, cli
     assert count_wanted_slots(app) == SLOTS
 
 
-def test_an_incident_ranks_above_a_suspended_tenant_and_an_old_failure(shop, client):
+def test_an_incident_ranks_above_a_suspended_tenant(shop, client):
     shop.operator.pause(tenant="gone")
     shop.publish(shop.mail, 1, "gone acme", "fail")
     retry_storm(shop)
@@ -290,7 +294,6 @@ def test_an_incident_ranks_above_a_suspended_tenant_and_an_old_failure(shop, cli
     assert [problem.split()[0] for problem in read_problems(client)] == [
         "retries",
         "paused",
-        "failed",
     ]
 
 
@@ -331,7 +334,7 @@ def test_long_jobs_are_blamed_although_the_backlog_was_throttled(shop, command):
     shop.run(3)
     shop.operator.delete(JobSelector(queue="mail"))
     shop.worker.run_for(shop.clock, 15)
-    assert command("status").startswith("WARN  long jobs: ")
+    assert re.match("WARN  backlog: .* shop.export have held 6 of 6 slots", command("status"))
 
 
 def test_long_jobs_are_not_blamed_for_the_jobs_that_a_rate_would_hold_anyway(shop, command):
@@ -342,7 +345,7 @@ def test_long_jobs_are_not_blamed_for_the_jobs_that_a_rate_would_hold_anyway(sho
     shop.run(3)
     shop.operator.delete(JobSelector(queue="mail"))
     shop.worker.run_for(shop.clock, 15)
-    assert re.search("long jobs: .* with 1 job waiting in queue jobs", command("status"))
+    assert re.search("backlog: 1 job waits in queue jobs", command("status"))
 
 
 def test_no_tenant_is_blamed_for_a_rate_that_many_share_evenly(shop, command):
@@ -358,12 +361,12 @@ def test_a_change_of_the_waiting_jobs_says_that_it_skips_the_throttled_ones(shop
     assert "48 jobs skipped: throttled" in command("jobs cancel --tenant acme --state waiting -f")
 
 
-def test_a_tenant_whose_jobs_pile_up_behind_long_ones_has_not_flooded(shop, command):
+def test_long_jobs_are_named_before_a_tenant_whose_jobs_pile_up_behind_them(shop, command):
     long_jobs(shop)
     shop.run(2)
     shop.publish(shop.sync, 200, "hill")
     shop.run(20)
-    assert command("status").startswith("WARN  long jobs: ")
+    assert re.match(r"WARN  backlog: [^.]*\. Jobs of task shop.export have held", command("status"))
 
 
 def test_a_dry_run_counts_a_queues_throttled_jobs_without_reading_them(shop, monkeypatch):
@@ -436,3 +439,11 @@ def test_filters_suggest_names_and_a_tenants_page_offers_cancel_first(shop, clie
         lists = "".join(re.findall(r"<datalist.*?</datalist>", client.get(path).text))
         assert all(f'value="{name}"' in lists for name in names)
     assert "Cancel jobs Delete jobs" in client.read("tenant?name=bolt")
+
+
+def test_without_a_history_a_burst_is_named_beside_much_other_traffic(shop, command):
+    shop.publish(shop.sync, 200, "echo")
+    for _ in range(20):
+        shop.publish(shop.mail, 1, "bolt coil dune")
+        shop.run(1)
+    assert re.match(r"WARN  backlog: .* from one burst of tenant echo\. ", command("status"))

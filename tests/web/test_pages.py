@@ -96,12 +96,12 @@ def test_the_overview_lists_what_needs_attention(
     text = client.read()
     for problem in (
         "no worker consumes alerts",
-        "jobs has 1 failed job",
         "queue jobs is paused indefinitely",
         "tenant acme in reports is paused indefinitely",
         "task late is paused indefinitely",
     ):
         assert problem in text
+    assert "failed job" not in text  # Every app has some.
 
 
 def test_a_starving_queue_is_reported_with_the_remedy(app, clock, store, send, fake_worker):
@@ -305,7 +305,7 @@ def test_malformed_messages_break_no_page(client, redis, fail_next):
     fail_next("InvalidTaskError")
     assert len(client.read_rows("jobs")) == 4
     assert "InvalidTaskError" in client.read("failures")
-    assert "1 failed job" in client.read()
+    assert "Failed 1 " in client.read()
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,9 @@ import pytest
 
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.models.ids import normalize_tenant
+from tests.admin import conftest as admin_fixtures
+
+timed_runs = admin_fixtures.timed_runs
 
 
 def read_chart(client, path: str = "") -> dict[str, list[float | None]]:
@@ -67,7 +70,7 @@ def test_the_chart_names_the_heaviest_tenants_and_sums_the_rest(client, report):
     counts = {"a": 7, "b": 6, "c": 5, "d": 4, "e": 3, "f": 2, "g": 1}
     report(30, {**counts, None: 2})
     latest = {name: line[-1] for name, line in read_chart(client).items()}
-    assert latest == {**dict(list(counts.items())[:5]), "no tenant": 2, "others": 3}
+    assert latest == {**dict(list(counts.items())[:5]), "no tenant": 2, "others": 3, "available": 0}
     own = read_chart(client, "tenant?name=g")
     assert (own["g"][-1], own["others"][-1]) == (1, 29)
 
@@ -89,7 +92,9 @@ def test_the_figures_beside_a_chart_agree_with_it(
     send("long", "jobs", "work", 1, tenant="acme")
     worker.run_for(clock, 120, interval=60)
     charts = re.findall("data-chart='(.*?)'", client.get(f"?period={period}").text)
-    slots, _, throughput, waits = (json.loads(each)["lines"][0] for each in charts)
+    slots, _, throughput, _ = (json.loads(each)["lines"][0] for each in charts)
+    of_queue = re.findall("data-chart='(.*?)'", client.get(f"queue?name=jobs&period={period}").text)
+    waits = json.loads(of_queue[-1])["lines"][0]
     text, times = client.read(f"?period={period}"), json.loads(charts[0])["times"]
     assert f"Throughput {throughput['overall']} in {period} Failure rate {failure_rate}.0 %" in text
     assert f"acme {slots['overall']} {waits['overall']} 1 " in text
@@ -216,3 +221,29 @@ def test_a_hostile_name_breaks_no_page(
 def test_the_chart_has_no_dip_where_an_interval_has_just_begun(report, client, seconds):
     report(120 + seconds, {"acme": 2})
     assert {round(value, 3) for value in read_chart(client)["acme"]} == {2}
+
+
+@pytest.mark.parametrize("has_tenants", [True, False])
+def test_the_overview_shows_arrivals_run_times_and_slots(
+    clock, client, send, make_worker, timed_runs, has_tenants
+):
+    clock.advance(16 - clock.time() % 15)
+    staying, leaving = (make_worker(slots=2, strategies_fair_share=has_tenants) for _ in range(2))
+    send("a " * 30, "jobs", "work", 1, tenant="acme")
+    for second in range(44):
+        for worker in (staying, leaving) if second < 14 else (staying,):
+            worker.drain()
+        clock.advance(1)
+        if second == 13:
+            leaving.stop()
+    staying.drain()
+    charts = {
+        name: {line["label"]: line["values"][::2] for line in json.loads(data)["lines"]}
+        for name, data in re.findall(r"id=\"plot-(.*?)\".*?data-chart='(.*?)'", client.get("").text)
+    }
+    # The first interval is too short for a step of its own.
+    assert charts["throughput"]["arrived"] == pytest.approx([30 / 29, 0], abs=0.01)
+    assert charts["slots"]["available"] == pytest.approx([(14 * 4 + 15 * 2) / 29, 2], abs=0.01)
+    assert charts["run-time"]["mean"] == [14, None]
+    [row] = client.read_rows("workers")
+    assert "2 of 2 0 - -" in row

@@ -3,6 +3,7 @@
 from celery_strategies.admin.checks import capacity as capacity
 from celery_strategies.admin.checks import crowding as crowding
 from celery_strategies.admin.checks import doctor as doctor
+from celery_strategies.admin.checks import failures as failures
 from celery_strategies.admin.checks import jobs as jobs
 from celery_strategies.admin.checks import long_tasks as long_tasks
 from celery_strategies.admin.checks import order as order

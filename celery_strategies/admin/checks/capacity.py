@@ -1,60 +1,227 @@
-"""Say why jobs wait for a slot: long jobs hold them all, one tenant has flooded the queue, or there are too few."""
+"""Find the jobs that wait for a slot, and those that hang in one. ``admin/factors`` explains the former."""
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
-from celery_strategies.admin.checks.crowding import Waiter, find_crowding, find_waiters
-from celery_strategies.admin.checks.jobs import is_retry_storm
+from celery import Celery
+
+from celery_strategies.admin.checks.crowding import Crowding, Waiter, find_crowding, find_waiters
+from celery_strategies.admin.connection import describe_errors
+from celery_strategies.admin.factors import LONG_SHARE, explain_backlog
+from celery_strategies.admin.factors.models import MIN_WAIT, Backlog, Run, WaitingJob
 from celery_strategies.admin.formatting import (
     build_command,
     format_count,
     format_duration,
-    format_names,
-    format_task,
+    format_subjects,
 )
-from celery_strategies.admin.messages import summarize_message
+from celery_strategies.admin.jobs.waiting_tasks import sample_jobs
+from celery_strategies.admin.messages import MessageSummary, summarize_message
+from celery_strategies.admin.outbreaks import Outcomes, find_retry_storms
+from celery_strategies.admin.slots import SlotHistory, is_silent
 from celery_strategies.admin.snapshot import Queue, Snapshot
-from celery_strategies.broker.operations.browse import parse_envelope
-from celery_strategies.broker.operations.workers import RunningJob
+from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
+from celery_strategies.broker.operations.workers import RegisteredWorker, RunningJob
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.checks.server import Poll
-from celery_strategies.errors import truncate_line
 from celery_strategies.partitions import PartitionStore
+from celery_strategies.stats.buckets import RESOLUTIONS
+from celery_strategies.stats.models import UsageByTenant
+from celery_strategies.stats.store import get_usage
+from celery_strategies.utils import batched
 
-#: In seconds. Shorter waits are those of a fleet that is merely busy.
-MIN_WAIT = 10
-#: A tenant floods some queues if it has this part of their waiting jobs, and this many for each slot.
-FLOOD_SHARE = 2 / 3
-FLOOD_JOBS_PER_SLOT = 10
-#: Long jobs are blamed if they hold this part of the slots.
-LONG_SHARE = 3 / 4
-#: The jobs of a flood count as long only from this age on, in seconds.
-LONG_IN_FLOOD = 300
-#: How many running jobs are read for the names of their tasks.
-MAX_READ_JOBS = 50
+#: How many waiting jobs are read for their tasks and tenants, and how many running jobs for their tasks.
+SAMPLE_SIZE = 200
+MAX_READ_RUNS = 500
+#: A queue that has other workers too is a part of the load if it holds this part of the slots.
+MIN_HELD_SHARE = 0.25
+#: A job seems to hang from this age on, in seconds, if that is this many times the longest attempt of its task.
+MIN_HANGING_AGE = 20
+HANGING_RUN_TIMES = 3
+#: With fewer attempts, the longest says little.
+MIN_KNOWN_ATTEMPTS = 20
 
 
 @register("workers")
 def check_capacity(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
-    """Report the queues whose jobs wait for a slot. Those that have the same workers share a finding."""
+    """Report the queues whose jobs wait for a slot. Those that have the same workers share a finding.
+
+    The jobs that seem to hang on the other workers are reported too, since they delay nothing yet.
+    """
     by_workers = defaultdict[frozenset[str], list[Queue]](list)
     for queue in snapshot.queues.values():
-        if _lacks_slots(snapshot, queue):
-            by_workers[frozenset(worker.id for worker in queue.consumers)].append(queue)
-    crowded = {waiter.queue for crowding in find_crowding(snapshot) for waiter in crowding.waiters}
-    for queues in by_workers.values():
-        if any(queue.starving_behind or queue.name in crowded for queue in queues):
-            continue  # Other checks have the cause.
-        if finding := _find_cause(store, snapshot, queues):
-            yield finding.affecting(_count_waiting(snapshot, queues))
+        workers = _get_workers(snapshot, queue)
+        are_busy = all(0 < worker.slots <= len(worker.running_jobs) for worker in workers)
+        if workers and are_busy and snapshot.count_ready_jobs(queue):
+            by_workers[frozenset(worker.id for worker in workers)].append(queue)
+    reported = set[str]()
+    for worker_ids, queues in by_workers.items():
+        if finding := _check_backlog(store, snapshot, queues):
+            reported |= worker_ids
+            yield finding
+    others = [
+        worker
+        for worker in snapshot.workers
+        if worker.id not in reported and not is_silent(worker, snapshot.now)
+    ]
+    yield from _check_hanging_jobs(store, snapshot, others)
 
 
-def _lacks_slots(snapshot: Snapshot, queue: Queue) -> bool:
-    """Return whether a queue has jobs that one more slot would start."""
-    are_busy = all(0 < worker.slots <= len(worker.running_jobs) for worker in queue.consumers)
-    return bool(queue.consumers) and are_busy and snapshot.count_ready_jobs(queue) > 0
+def find_unexplained_crowding(
+    app: Celery, store: PartitionStore, snapshot: Snapshot
+) -> list[Crowding]:
+    """Return the tenants that crowd out others, unless something else has caused the shortage of slots."""
+    if not (found := find_crowding(snapshot)):
+        return []
+    explained = set[str]()
+    with describe_errors(app, store):
+        for name, part in snapshot.parts.items():
+            for finding in check_capacity(store.partitions.get(name or None), part, dict):
+                explained |= finding.explains_crowding
+    return [crowding for crowding in found if crowding.tenant not in explained]
+
+
+def _get_workers(snapshot: Snapshot, queue: Queue) -> list[RegisteredWorker]:
+    """Return the workers that take a queue's jobs. One that was killed a moment ago is still a consumer."""
+    return [worker for worker in queue.consumers if not is_silent(worker, snapshot.now)]
+
+
+def _check_backlog(
+    store: PartitionStore, snapshot: Snapshot, queues: list[Queue]
+) -> Finding | None:
+    """Return the finding for some queues, or None if they need no attention or another finding says more."""
+    jobs = [job for worker in _get_workers(snapshot, queues[0]) for job in worker.running_jobs]
+    ages = sorted(snapshot.now - job.started_at for job in jobs)
+    waiters = [waiter for queue in queues for waiter in find_waiters(queue, snapshot.now, ages)]
+    wait = _measure_wait(queues, waiters, ages)
+    if wait < MIN_WAIT:
+        return None
+    backlog = _read_backlog(store, snapshot, queues, jobs, wait)
+    if (explanation := explain_backlog(backlog)) is None:
+        return None
+    changes = explanation.changes
+    crowding = {
+        each.tenant
+        for each in find_crowding(snapshot)
+        if any(waiter.queue in backlog.queues for waiter in each.waiters)
+    }
+    is_starving = any(queue.starving_behind for queue in queues)
+    if not changes and (crowding or is_starving):
+        return None
+    if all(change.factor == "arrivals" for change in changes) and _is_mostly_retries(
+        snapshot, queues
+    ):
+        return None
+    named = {tenant for change in changes for tenant in change.tenants}
+    target = {}
+    if changes and changes[0].tenants:
+        target = {"tenant": changes[0].tenants[0]}
+    elif changes and changes[0].tasks:
+        target = {"task": changes[0].tasks[0]}
+    # A starving queue is an error, and its cause must not be listed below it.
+    finding = Finding("backlog", explanation.message, explanation.hint, is_starving, target)
+    return replace(finding, jobs=backlog.size, explains_crowding=frozenset(crowding - named))
+
+
+def _read_backlog(
+    store: PartitionStore,
+    snapshot: Snapshot,
+    queues: list[Queue],
+    jobs: list[RunningJob],
+    wait: float,
+) -> Backlog:
+    """Read what ``explain_backlog`` needs to know about some queues, whose slots these jobs hold."""
+    sharing = _find_sharing_queues(snapshot, queues, jobs)
+    histories = _read_histories(store, sharing, snapshot.now)
+    # Other queues may have further workers, which cannot take these jobs.
+    intervals = (
+        interval for history in histories for queue in queues for interval in history[queue.name]
+    )
+    reader = MessageReader(store, with_bodies=False)
+    lists = [
+        [
+            each
+            for each in queue.job_lists
+            if not each.waits_for and snapshot.get_capacity(queue, each)
+        ]
+        for queue in sharing
+    ]
+    samples = sample_jobs([(reader, job_lists) for job_lists in lists], SAMPLE_SIZE)
+    sample = [
+        WaitingJob(
+            queue.name,
+            summary.task or "",
+            summary.get_tenant(queue.options.tenant_header),
+            _get_age(summary, snapshot.now),
+        )
+        for queue, summaries in zip(sharing, samples, strict=True)
+        for summary in summaries
+    ]
+    waiting = sum(job_list.total for job_lists in lists for job_list in job_lists)
+    return Backlog(
+        now=snapshot.now,
+        queues=[queue.name for queue in sorted(queues, key=lambda queue: -queue.counts.waiting)],
+        size=_count_waiting(snapshot, queues),
+        wait=wait,
+        sample=sample,
+        sample_weight=waiting / max(1, len(sample)),
+        held=sum(queue.counts.backlog for queue in sharing) - waiting,
+        runs=_read_runs(store, snapshot.now, jobs),
+        slots=SlotHistory.build(queues, intervals, snapshot.now),
+        histories=histories,
+    )
+
+
+def _get_age(summary: MessageSummary, now: float) -> float | None:
+    return None if summary.sent_at is None else now - summary.sent_at
+
+
+def _read_histories(
+    store: PartitionStore, queues: list[Queue], now: float
+) -> list[dict[str, list[UsageByTenant]]]:
+    """Read the intervals of some queues, finest first. The hours are read only if the backlog may be that old."""
+
+    def read(period: int) -> dict[str, list[UsageByTenant]]:
+        return {queue.name: get_usage(store, queue.name, now, period)[1] for queue in queues}
+
+    *finer, hourly = RESOLUTIONS
+    histories = [read(resolution.retention) for resolution in finer]
+    if any(intervals and intervals[0].backlog for intervals in histories[-1].values()):
+        histories.append(read(hourly.retention))
+    return histories
+
+
+def _find_sharing_queues(
+    snapshot: Snapshot, queues: list[Queue], jobs: list[RunningJob]
+) -> list[Queue]:
+    """Return the queues that use the same slots as some: they have no other workers, or hold many of those slots."""
+    workers = {worker.id for worker in _get_workers(snapshot, queues[0])}
+    held = Counter(job.queue for job in jobs)
+    return [
+        queue
+        for queue in snapshot.queues.values()
+        if set() < {worker.id for worker in _get_workers(snapshot, queue)} <= workers
+        or held[queue.name] >= MIN_HELD_SHARE * len(jobs)
+    ]
+
+
+def _read_runs(store: PartitionStore, now: float, jobs: Sequence[RunningJob]) -> list[Run]:
+    """Return some running jobs with their tasks. Of very many, those of about the same age get one job's task."""
+    by_age = sorted(jobs, key=lambda job: job.started_at)
+    size = max(1, math.ceil(len(jobs) / MAX_READ_RUNS))
+    groups = {group[0].reference.encode(): group for group in batched(by_age, size)}
+    runs: list[Run] = []
+    for record in store.read_records(list(groups), with_bodies=False):
+        task = summarize_message(parse_envelope(record.message)).task or ""
+        runs += (
+            Run(job.queue, task, job.worker, now - job.started_at)
+            for job in groups[record.reference]
+        )
+    return runs
 
 
 def _count_waiting(snapshot: Snapshot, queues: list[Queue]) -> int:
@@ -85,80 +252,50 @@ def _measure_wait(queues: list[Queue], waiters: list[Waiter], ages: list[float])
     return max(waits, default=0)
 
 
-def _find_cause(store: PartitionStore, snapshot: Snapshot, queues: list[Queue]) -> Finding | None:
-    """Return the finding for some queues, or None if their waits are short or another check has the cause."""
-    jobs = [job for worker in queues[0].consumers for job in worker.running_jobs]
-    ages = sorted(snapshot.now - job.started_at for job in jobs)
-    waiters = [waiter for queue in queues for waiter in find_waiters(queue, snapshot.now, ages)]
-    wait = _measure_wait(queues, waiters, ages)
-    if wait < MIN_WAIT:
-        return None
-    names = _name_queues(queues)
-    waiting = _count_waiting(snapshot, queues)
-    slots = "the only slot" if len(jobs) == 1 else f"all {len(jobs):,} slots"
-    effect = f"{format_count(waiting)} waiting in {names}, for up to {format_duration(wait)}"
-    flood = _check_flood(queues, waiters, len(jobs))
-    long_jobs = [job for job in jobs if _is_long(job, snapshot.now, flood)]
-    if len(long_jobs) >= LONG_SHARE * len(jobs):
-        if len(long_jobs) < len(jobs):
-            slots = f"{len(long_jobs):,} of {len(jobs):,} slots"
-        age = format_duration(ages[-len(long_jobs)])
-        message = f"long jobs of {_read_tasks(store, long_jobs)} have held {slots} for at least {age}, with {effect}"
-        hint = "cancel them if they hang. Otherwise add slots, and give long tasks a queue with a limit"
-        return Finding.warning("long jobs", message, hint, state="running")
-    if _is_mostly_retries(snapshot, queues):
-        return None
-    if flood:
-        return flood
-    message = f"there are too few slots: jobs keep {slots} busy, with {effect}"
-    return Finding.warning(
-        "slots", message, f"add workers for {names}, or raise their --concurrency"
-    )
-
-
-def _is_long(job: RunningJob, now: float, flood: Finding | None) -> bool:
-    is_of_flood = flood and job.tenant == flood.target["tenant"]
-    return now - job.started_at >= (LONG_IN_FLOOD if is_of_flood else MIN_WAIT)
-
-
-def _name_queues(queues: Sequence[Queue]) -> str:
-    noun = "queue" if len(queues) == 1 else "queues"
-    return f"{noun} {format_names([queue.name for queue in queues])}"
-
-
 def _is_mostly_retries(snapshot: Snapshot, queues: list[Queue]) -> bool:
     """Return whether retry storms take most of the slot time of some queues."""
-    storms = {task.name for task in snapshot.tasks.values() if is_retry_storm(task)}
+    storms = find_retry_storms(Outcomes.read(snapshot))
     tasks = [item for queue in queues for item in queue.usage.tasks.items()]
     wasted = sum(stats.runtimes.total for name, stats in tasks if name in storms)
     return 2 * wasted > sum(stats.runtimes.total for _, stats in tasks)
 
 
-def _check_flood(queues: list[Queue], waiters: list[Waiter], slots: int) -> Finding | None:
-    """Return a finding if most of the waiting jobs are one tenant's."""
-    waiting = Counter[str]()
-    for queue in queues:
-        if queue.has_tenants and not queue.options.ordered:
-            waiting.update({name: tenant.waiting for name, tenant in queue.tenants.items() if name})
-    total = sum(queue.counts.waiting for queue in queues)
-    [(name, count)] = waiting.most_common(1) or [("", 0)]
-    unsorted = sum(queue.unclassified for queue in queues if queue.has_tenants)
-    if count < max(FLOOD_SHARE * (total - unsorted), FLOOD_JOBS_PER_SLOT * slots):
-        return None
-    flooded = [queue for queue in queues if name in queue.tenants and queue.tenants[name].waiting]
+def _check_hanging_jobs(
+    store: PartitionStore, snapshot: Snapshot, workers: list[RegisteredWorker]
+) -> Iterator[Finding]:
+    """Report the jobs that run far longer than their tasks ever have, if they fill a worker or hold many slots."""
+
+    def is_hanging(run: Run) -> bool:
+        task = snapshot.tasks.get(run.task)
+        if task is None or task.activity.totals.runtimes.buckets.total() < MIN_KNOWN_ATTEMPTS:
+            return False
+        return run.age >= HANGING_RUN_TIMES * (task.activity.totals.runtimes.get_quantile(1) or 0)
+
+    old = [
+        job
+        for worker in workers
+        for job in worker.running_jobs
+        if snapshot.now - job.started_at >= MIN_HANGING_AGE
+    ]
+    if not _are_many([job.worker for job in old], workers):
+        return  # This saves reading their tasks.
+    runs = list(filter(is_hanging, _read_runs(store, snapshot.now, old)))
+    if not _are_many([run.worker for run in runs], workers):
+        return
+    names = sorted({run.worker for run in runs})
+    tasks = [task for task, _ in Counter(run.task for run in runs).most_common()]
+    age = format_duration(min(run.age for run in runs), decimals=0)
     message = (
-        f"tenant {truncate_line(name)} has flooded {_name_queues(flooded)}: {count:,} of {total:,} waiting jobs "
-        "are its own"
+        f"{format_count(len(runs))} on {format_subjects('worker', names)} have run for at least {age}. "
+        f"No earlier attempt of {format_subjects('task', tasks)} has taken half as long"
     )
-    if others := [waiter.seconds for waiter in waiters if waiter.tenant != name]:
-        message += f". Other tenants have waited up to {format_duration(max(others))}"
-    message += ". Cancel its jobs if they are a mistake"
-    return Finding.warning("flood", message, build_command("jobs list", tenant=name), tenant=name)
+    hint = build_command("jobs list", state="running")
+    yield Finding.warning("long jobs", message, hint, state="running").affecting(len(runs))
 
 
-def _read_tasks(store: PartitionStore, jobs: Sequence[RunningJob]) -> str:
-    """List the tasks of some running jobs, the most frequent first."""
-    references = [job.reference.encode() for job in jobs[:MAX_READ_JOBS]]
-    records = store.read_records(references, with_bodies=False)
-    tasks = Counter(summarize_message(parse_envelope(record.message)).task for record in records)
-    return format_names([truncate_line(format_task(task)) for task, _ in tasks.most_common()])
+def _are_many(held_by: Sequence[str], workers: Sequence[RegisteredWorker]) -> bool:
+    """Return whether some jobs, given the name of each one's worker, fill a worker or hold many of all slots."""
+    counts = Counter(held_by)
+    if any(counts[worker.name] >= worker.slots > 1 for worker in workers):
+        return True
+    return len(held_by) >= max(2, LONG_SHARE * sum(worker.slots for worker in workers))

@@ -19,7 +19,7 @@ from celery_strategies.admin.authors import add_authors
 from celery_strategies.admin.checks.versions import check_versions
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect, describe_errors
-from celery_strategies.admin.formatting import build_command, format_count
+from celery_strategies.admin.formatting import build_command, format_count, format_subjects
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.snapshot import Queue, Snapshot
@@ -32,7 +32,14 @@ from celery_strategies.broker.operations.workers import RegisteredWorker
 from celery_strategies.broker.probe import UnsupportedServer, probe_server
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.broker.refusals import describe_refusal
-from celery_strategies.checks.registry import Finding, Scope, register, remove_silenced, run
+from celery_strategies.checks.registry import (
+    Finding,
+    Scope,
+    register,
+    remove_effects,
+    remove_silenced,
+    run,
+)
 from celery_strategies.checks.server import (
     OUT_OF_MEMORY,
     Poll,
@@ -105,7 +112,7 @@ class Checker:
         found = list(dict.fromkeys(found + of_app))
         shown = remove_silenced(found, self.settings)
         self.silenced_count = len(found) - len(shown)
-        return sorted(shown, key=lambda finding: finding.sort_key)
+        return sorted(remove_effects(shown), key=lambda finding: finding.sort_key)
 
     def find_incidents(self, store: PartitionStore, snapshot: Snapshot) -> list[Finding]:
         """Return what is going wrong now, most urgent first. This leaves out advice on the configuration."""
@@ -114,7 +121,7 @@ class Checker:
         shown = [
             finding for finding in remove_silenced(found, self.settings) if not finding.is_advice
         ]
-        return sorted(shown, key=lambda finding: finding.sort_key)
+        return sorted(remove_effects(shown), key=lambda finding: finding.sort_key)
 
     @cached_property
     def _app_findings(self) -> list[Finding]:
@@ -378,7 +385,10 @@ def _check_consumers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> I
             yield Finding("consumers", message, build_command("rollback", queue=name))
         elif ready and not has_stock:
             hint = f"start one with -Q {name}{options}"
-            yield Finding("consumers", f"no worker consumes {name}", hint, jobs=ready)
+            message = f"no worker consumes {name}"
+            if gone := sorted({worker.name for worker in queue.usage.workers.values()}):
+                message += f". In the last five minutes, {format_subjects('worker', gone)} did"
+            yield Finding("consumers", message, hint, jobs=ready)
 
 
 @register("fleet")

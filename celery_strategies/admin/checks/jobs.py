@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
+from collections import Counter, defaultdict
 from collections.abc import Iterator
+from dataclasses import replace
 
 from celery_strategies.admin.formatting import (
     build_command,
@@ -10,22 +13,24 @@ from celery_strategies.admin.formatting import (
     format_author,
     format_count,
     format_duration,
+    format_names,
     format_pause,
+    format_subjects,
     format_tenant,
 )
-from celery_strategies.admin.snapshot import Queue, Snapshot, Task
+from celery_strategies.admin.slots import is_silent
+from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.models import STARVATION_REMEDY
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.checks.registry import Finding, register
-from celery_strategies.stats.models import Stats
+from celery_strategies.stats.models import DEFAULT_PERIOD, WorkerUsage
 
 #: This many pauses are named. One more finding counts the others.
 MAX_PAUSES = 20
-#: A task is in a retry storm from this many retries in five minutes on, if they are most of its attempts.
-MIN_STORM_RETRIES = 20
-#: A task is failing from this many failures on, and this rate. The alert ``CeleryHighFailureRate`` has the same.
-MIN_FAILURES = 5
-MIN_FAILURE_RATE = 0.1
+#: A worker keeps restarting if it has started this often in five minutes. A deploy and its rollback are fewer.
+MIN_STARTS = 4
+#: That is over after this many seconds without a start.
+MAX_RESTART_AGE = 120
 
 
 @register("jobs")
@@ -54,87 +59,55 @@ def _check_stopped(queue: Queue) -> Iterator[Finding]:
 
 @register("jobs")
 def check_workers(snapshot: Snapshot) -> Iterator[Finding]:
-    """Report the workers whose lease has expired. A stock worker does not recover their jobs."""
-    is_any_alive = any(worker.is_alive for worker in snapshot.workers)
-    for worker in snapshot.workers:
-        if not worker.is_alive:
-            age = format_age(worker.last_heartbeat, snapshot.now)
-            jobs = format_count(len(worker.running_jobs))
-            message = f"{worker.name} has sent no heartbeat for {age}, and holds {jobs}"
-            hint = "any live worker with -P strategies recovers its jobs"
-            if worker.running_jobs and not is_any_alive:
-                hint = "start a worker with -P strategies, or for stock workers run `celery strategies rollback`"
-            yield Finding.warning("dead worker", message, hint)
-
-
-@register("jobs")
-def check_failed_jobs(snapshot: Snapshot) -> Iterator[Finding]:
-    """Report the queues that keep failed jobs, unless the finding about a task covers them."""
-    reported = {
-        task.name for task in snapshot.tasks.values() if is_retry_storm(task) or _is_failing(task)
-    }
-    for queue in snapshot.queues.values():
-        is_covered = any(
-            stats.failed for name, stats in queue.usage.tasks.items() if name in reported
+    """Report the workers that keep restarting, and the others whose lease has expired."""
+    starts = count_restarts(snapshot)
+    if names := [name for name, _ in starts.most_common()]:
+        verb = "keeps" if len(names) == 1 else "keep"
+        count = (
+            format_count(starts[names[0]], "time")
+            if len(names) == 1
+            else f"up to {starts[names[0]]:,} times"
         )
-        if is_covered and not (queue.failed_not_run or queue.failed_dropped):
-            continue
-        if queue.counts.failed:
-            message = f"{queue.name} has {format_count(queue.counts.failed, 'failed job')}"
-            if queue.failed_not_run:
-                message += f", of which no worker could run {queue.failed_not_run:,}"
-            if queue.failed_dropped:
-                message += f", and the retention has dropped {queue.failed_dropped:,} more"
-            hint = build_command("jobs failures", queue=queue.name)
-            yield Finding.warning("failed jobs", message, hint, queue=queue.name, state="failed")
-
-
-def is_retry_storm(task: Task) -> bool:
-    """Return whether most recent attempts of a task have ended in a retry.
-
-    Celery's ``chord_unlock`` is exempt, because it waits for a chord by retrying.
-    """
-    recent = task.activity.recent or Stats()
-    is_frequent = recent.retried >= MIN_STORM_RETRIES and 2 * recent.retried > recent.attempts
-    return task.only_retries or (is_frequent and task.name != "celery.chord_unlock")
-
-
-def _count_active_jobs(snapshot: Snapshot, task: Task) -> int:
-    """Return the most jobs that a task's retries can concern, since a few jobs can make many attempts."""
-    counts = [queue.counts for queue in snapshot.queues.values() if task.name in queue.usage.tasks]
-    return sum(count.waiting + count.scheduled + count.running for count in counts)
-
-
-def _is_failing(task: Task) -> bool:
-    recent = task.activity.recent or Stats()
-    return bool(task.name) and recent.failed >= max(
-        MIN_FAILURES, MIN_FAILURE_RATE * recent.finished
-    )
-
-
-@register("jobs")
-def check_tasks(snapshot: Snapshot) -> Iterator[Finding]:
-    """Report the tasks that keep being retried, or that often fail."""
-    for task in snapshot.tasks.values():
-        recent = task.activity.recent or Stats()
-        is_over = recent.succeeded and not recent.failed and not _count_active_jobs(snapshot, task)
-        if is_retry_storm(task) and not is_over:
+        message = f"{format_subjects('worker', names)} {verb} restarting: {count} in the last five minutes"
+        yield Finding.warning(
+            "restarts", message, "read the logs of the worker and of its process manager"
+        )
+    if dead := [
+        worker for worker in snapshot.workers if not worker.is_alive and worker.name not in starts
+    ]:
+        age = format_age(max(worker.last_heartbeat for worker in dead), snapshot.now)
+        jobs = sum(len(worker.running_jobs) for worker in dead)
+        message = f"{dead[0].name} has sent no heartbeat for {age}, and holds {format_count(jobs)}"
+        if len(dead) > 1:
+            listed = format_names([worker.name for worker in dead])
             message = (
-                f"{task.name} keeps being retried: {recent.retried:,} of {recent.attempts:,} attempts "
-                "in the last five minutes"
+                f"{listed} have sent no heartbeat for at least {age}, and hold {format_count(jobs)}"
             )
-            if recent.failed:
-                message += f", and {format_count(recent.failed)} failed for good"
-            elif not recent.finished:
-                message += ", and none of its jobs has ended"
-            hint = build_command("jobs list", task=task.name)
-            finding = Finding.warning("retries", message, hint, task=task.name)
-            yield finding.affecting(min(recent.retried, _count_active_jobs(snapshot, task)))
-        elif _is_failing(task):
-            message = f"{task.name} is failing: {recent.failed:,} of {recent.finished:,} jobs in the last five minutes"
-            hint = build_command("jobs failures", task=task.name)
-            finding = Finding.warning("failing task", message, hint, task=task.name, state="failed")
-            yield finding.affecting(recent.failed)
+        hint = f"any live worker with -P strategies recovers {'its' if len(dead) == 1 else 'their'} jobs"
+        if jobs and not any(worker.is_alive for worker in snapshot.workers):
+            hint = "start a worker with -P strategies, or for stock workers run `celery strategies rollback`"
+        yield Finding.warning("dead worker", message, hint).affecting(jobs)
+
+
+def count_restarts(snapshot: Snapshot) -> Counter[str]:
+    """Return how often each worker that keeps restarting has lately started, by name."""
+    lives = defaultdict[str, list[WorkerUsage]](list)
+    running = {worker.id for worker in snapshot.workers if not is_silent(worker, snapshot.now)}
+    for worker_id, worker in sorted(
+        snapshot.worker_usage.items(), key=lambda item: item[1].started_at
+    ):
+        earlier = lives[worker.name]
+        # Several workers may run under one name at the same time.
+        is_restart = not earlier or earlier[-1].seen_at <= worker.started_at
+        if is_restart and worker.started_at > snapshot.now - DEFAULT_PERIOD:
+            earlier.append(replace(worker, seen_at=math.inf) if worker_id in running else worker)
+    return Counter(
+        {
+            name: len(own)
+            for name, own in lives.items()
+            if len(own) >= MIN_STARTS and own[-1].started_at > snapshot.now - MAX_RESTART_AGE
+        }
+    )
 
 
 @register("jobs")

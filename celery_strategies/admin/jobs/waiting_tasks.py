@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import defaultdict
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from random import Random
 from typing import NamedTuple
 
 from celery import Celery
 
 from celery_strategies.admin.connection import describe_errors
-from celery_strategies.admin.messages import summarize_message
+from celery_strategies.admin.messages import MessageSummary, summarize_message
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
+from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.partitions import PartitionStore
 
 #: With this many jobs, a task's share is rarely off by more than six percentage points.
@@ -37,25 +39,38 @@ def count_waiting_tasks(
 
 def _count_sample(store: PartitionStore, snapshot: Snapshot, queue: str) -> WaitingTasks:
     """Read up to ``SAMPLE_SIZE`` jobs from the lists that a recent snapshot has for a queue."""
-    parts = {
-        name: part.queues[queue] for name, part in snapshot.parts.items() if queue in part.queues
-    }
-    total = sum(job_list.total for part in parts.values() for job_list in part.job_lists)
+    lists = [
+        (
+            MessageReader(store.partitions.get(name or None), with_bodies=False),
+            part.queues[queue].job_lists,
+        )
+        for name, part in snapshot.parts.items()
+        if queue in part.queues
+    ]
+    total = sum(job_list.total for _, job_lists in lists for job_list in job_lists)
+    counts = Counter(
+        summary.task for sample in sample_jobs(lists, SAMPLE_SIZE) for summary in sample
+    )
+    is_estimate = total > SAMPLE_SIZE
+    scale = total / max(1, counts.total()) if is_estimate else 1
+    return WaitingTasks(
+        {task: round(scale * count) for task, count in counts.most_common()}, is_estimate
+    )
+
+
+def sample_jobs(
+    groups: Sequence[tuple[MessageReader, Sequence[JobList]]], size: int
+) -> Iterator[list[MessageSummary]]:
+    """Choose up to *size* jobs at random from some groups of lists, and yield those of each group."""
+    total = sum(job_list.total for _, job_lists in groups for job_list in job_lists)
     # Evenly spaced positions could all hit the same step of a pattern that a producer repeats.
-    positions = sorted(Random(0).sample(range(total), min(total, SAMPLE_SIZE)))
-    counts = defaultdict[str | None, int](int)
+    positions = sorted(Random(0).sample(range(total), min(total, size)))
     start = 0
-    for name, part in parts.items():
+    for reader, job_lists in groups:
         places = []
-        for job_list in part.job_lists:
+        for job_list in job_lists:
             end = start + job_list.total
             chosen = positions[bisect_left(positions, start) : bisect_left(positions, end)]
             places += [(job_list, (position - start) % job_list.length) for position in chosen]
             start = end
-        reader = MessageReader(store.partitions.get(name or None), with_bodies=False)
-        for message in reader.read_places(places):
-            counts[summarize_message(parse_envelope(message)).task] += 1
-    is_estimate = total > SAMPLE_SIZE
-    scale = total / max(1, sum(counts.values())) if is_estimate else 1
-    ranked = sorted(counts.items(), key=lambda item: -item[1])
-    return WaitingTasks({task: round(scale * count) for task, count in ranked}, is_estimate)
+        yield [summarize_message(parse_envelope(message)) for message in reader.read_places(places)]

@@ -118,8 +118,10 @@ def show_task() -> Response:
 @blueprint.get("/workers")
 def list_workers() -> Response:
     """List the workers, dead ones first."""
-    workers = sorted(get_snapshot().workers, key=lambda worker: worker.is_alive)
-    return render("workers.html", table=build_table(workers, columns.WORKER_COLUMNS))
+    snapshot = get_snapshot()
+    workers = sorted(snapshot.workers, key=lambda worker: worker.is_alive)
+    rows = [(worker, snapshot.worker_usage[worker.id]) for worker in workers]
+    return render("workers.html", table=build_table(rows, columns.WORKER_COLUMNS))
 
 
 @blueprint.get("/limits")

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from flask import Blueprint, Response, g, request
 
-from celery_strategies.admin.checks.crowding import check_crowding, find_crowding
-from celery_strategies.admin.internal import normalize_tenant
+from celery_strategies.admin.checks.crowding import find_crowding
+from celery_strategies.admin.internal import Finding, normalize_tenant
 from celery_strategies.admin.tenants import TenantRow, build_rows
 from celery_strategies.web import columns
 from celery_strategies.web.charts import Charts
-from celery_strategies.web.context import get_dashboard, get_snapshot
+from celery_strategies.web.context import Dashboard, get_dashboard, get_snapshot
 from celery_strategies.web.rendering import render
 from celery_strategies.web.tables import build_table
 
@@ -27,7 +27,7 @@ def list_tenants() -> Response:
     queues = snapshot.select_tenant_queues(name)
     charts = Charts(snapshot, name, DEFAULT_CHART_PERIOD)
     table = build_table(build_rows(queues, charts.whole), columns.USAGE_COLUMNS)
-    crowding = {entry.tenant for entry in find_crowding(snapshot)}
+    crowding = {finding.target["tenant"] for finding in _get_crowding()}
     return render("tenants.html", table=table, queues=queues, charts=charts, crowding=crowding)
 
 
@@ -37,9 +37,7 @@ def show_tenant() -> Response:
     snapshot = get_snapshot()
     name = normalize_tenant(request.args["name"])
     charts = Charts(snapshot, default=DEFAULT_CHART_PERIOD)
-    findings = [
-        finding for finding in check_crowding(snapshot) if finding.target.get("tenant") == name
-    ]
+    findings = [finding for finding in _get_crowding() if finding.target["tenant"] == name]
     if any(queue.unlisted for queue in snapshot.queues.values()):
         with get_dashboard().open_client() as client:
             g.snapshot = snapshot = client.get_snapshot(tenant=name)
@@ -47,3 +45,11 @@ def show_tenant() -> Response:
     live = {queue.name: queue.tenants[name] for queue in queues if name in queue.tenants}
     row = TenantRow(name, charts.whole.tenants.get(name), live)
     return render("tenant.html", queues=queues, row=row, charts=charts, findings=findings)
+
+
+def _get_crowding() -> list[Finding]:
+    """Return the overview's findings about tenants that crowd out others."""
+    if not find_crowding(g.snapshot):
+        return []  # This saves running the other checks.
+    findings = get_dashboard().cache(Dashboard.run_checks).get() or []
+    return [finding for finding in findings if finding.check == "crowding"]
