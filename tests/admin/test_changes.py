@@ -339,3 +339,12 @@ def test_no_page_blames_a_tenant_for_holding_the_few_slots_that_are_left(fleet, 
     assert [finding.partition(":")[0] for finding in fleet.look()] == ["backlog"]
     assert "set-limit" not in fleet.command("tenants")
     assert [key for key in scrape(app) if key[0] == "tenant_crowding"] == []
+
+
+def test_a_backlog_is_reported_also_while_a_slot_is_between_two_jobs(fleet):
+    fleet.get_run_time = lambda *_: 8
+    fleet.run(30)
+    fleet.workers[0].finish(0)
+    fleet.workers[0].ack(0)
+    [finding] = fleet.look()
+    assert "Jobs are slower" in finding

@@ -37,6 +37,8 @@ from celery_strategies.utils import batched
 #: How many waiting jobs are read for their tasks and tenants, and how many running jobs for their tasks.
 SAMPLE_SIZE = 200
 MAX_READ_RUNS = 500
+#: Beside a large backlog, this part of the slots may be between two jobs.
+MAX_FREE_SHARE = 0.25
 #: A queue that has other workers too is a part of the load if it holds this part of the slots.
 MIN_HELD_SHARE = 0.25
 #: A job seems to hang from this age on, in seconds, if that is this many times the longest attempt of its task.
@@ -55,8 +57,7 @@ def check_capacity(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterat
     by_workers = defaultdict[frozenset[str], list[Queue]](list)
     for queue in snapshot.queues.values():
         workers = _get_workers(snapshot, queue)
-        are_busy = all(0 < worker.slots <= len(worker.running_jobs) for worker in workers)
-        if workers and are_busy and snapshot.count_ready_jobs(queue):
+        if _lacks_slots(workers, snapshot.count_ready_jobs(queue)):
             by_workers[frozenset(worker.id for worker in workers)].append(queue)
     reported = set[str]()
     for worker_ids, queues in by_workers.items():
@@ -88,6 +89,16 @@ def find_unexplained_crowding(
 def _get_workers(snapshot: Snapshot, queue: Queue) -> list[RegisteredWorker]:
     """Return the workers that take a queue's jobs. One that was killed a moment ago is still a consumer."""
     return [worker for worker in queue.consumers if not is_silent(worker, snapshot.now)]
+
+
+def _lacks_slots(workers: list[RegisteredWorker], ready: int) -> bool:
+    """Return whether some workers have no slot for a number of jobs that could start."""
+    slots = sum(worker.slots for worker in workers)
+    free = sum(max(0, worker.slots - len(worker.running_jobs)) for worker in workers)
+    if not (slots and ready):
+        return False
+    # A slot is free for a moment after a job has failed, and while its process is replaced.
+    return not free or (free <= MAX_FREE_SHARE * slots and ready >= slots)
 
 
 def _check_backlog(
