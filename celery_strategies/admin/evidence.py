@@ -20,8 +20,8 @@ MIN_LEAD = 10
 #: If the rest had risen as much as they have, that would have added the worth of at least this many jobs.
 MIN_MISSING_JOBS = 30
 #: A rise that comes from few jobs is attributed to some names only if chance would have put all of those jobs there
-#: with less than this probability. Each further name divides it by ten.
-MAX_CHANCE = 0.001
+#: with less than this probability.
+MAX_CHANCE = 0.003
 #: The names for an error must have this part of its failures.
 MIN_FAILURE_SHARE = 0.9
 #: The rest must have this many standard deviations fewer than if the error struck all jobs alike.
@@ -85,7 +85,8 @@ def find_sources(parts: Mapping[str | None, Comparison], jobs: float = math.inf)
     if named.excess < MIN_JOINT_SHARE * whole.excess or not rest.jobs:
         return []
     share = max(named.jobs / whole.jobs, named.expected / whole.expected if whole.expected else 0)
-    if share**jobs > MAX_CHANCE / 10 ** (len(names) - 1):
+    # Among many tenants, some will have all of a few jobs.
+    if share**jobs * math.comb(len(parts), len(names)) > MAX_CHANCE:
         return []
     stands_out = named.rise >= MIN_LEAD * rest.rise and named.rise * rest.jobs >= MIN_MISSING_JOBS
     return names if stands_out else []

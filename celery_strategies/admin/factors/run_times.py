@@ -83,12 +83,15 @@ def _compare(backlog: Backlog, periods: Periods, period: Period) -> Change | NoC
     if total.rise < MIN_RISE or total.excess < MIN_DEVIATIONS * measured.deviation:
         return NoChange.from_rise(total.rise)
 
-    tasks: list[str] = []
-    tenants: list[str] = []
-    # The few jobs of a worker that hangs may have one task or tenant by chance.
-    if not (workers := _find_workers(backlog, periods, period, measured.slow_jobs)):
-        by_tenant = _compare_slot_time(backlog, periods, period, _list_tenants)
-        tasks, tenants = _find_tasks_and_tenants(measured, by_tenant)
+    by_tenant = _compare_slot_time(backlog, periods, period, _list_tenants)
+    tasks, tenants = _find_tasks_and_tenants(measured, by_tenant)
+    by_worker = _compare_slot_time(backlog, periods, period, _list_workers)
+    workers = _find_hanging_workers(backlog, periods, by_worker)
+    # A slow tenant can seem to be a slow worker, because the slot that it frees often takes its next job.
+    if not (workers or tenants):
+        workers = _find_slow_workers(by_worker, measured.slow_jobs)
+    if workers:  # The few jobs of a worker that hangs may have one task or tenant by chance.
+        tasks, tenants = [], []
     shown = Comparison.add_up(measured.seconds[task] for task in tasks or measured.seconds)
     is_general = not (workers or tasks or tenants) and _are_most_slower(periods, period)
 
@@ -178,36 +181,44 @@ def _add_up_powers(durations: list[tuple[float, int]], exponent: int) -> float:
     return sum(duration**exponent * count for duration, count in durations)
 
 
-def _find_workers(
-    backlog: Backlog, periods: Periods, period: Period, slow_jobs: float
+def _find_hanging_workers(
+    backlog: Backlog, periods: Periods, by_worker: dict[str | None, Comparison]
 ) -> list[str]:
-    """Return the workers that account for slower jobs, unless a few slow jobs may have met there by chance."""
-    parts = _compare_slot_time(backlog, periods, period, _list_workers)
-    if not (workers := find_sources(parts)):
-        return []
+    """Return the workers that account for slower jobs, if all of their jobs and no others are long."""
+    workers = find_sources(by_worker)
     own = [run for run in backlog.runs if run.worker in workers]
-    if len(own) >= MIN_HANGING_JOBS and own == find_long_runs(backlog, periods):
-        return workers
-    share = sum(parts[name].actual for name in workers) / Comparison.add_up(parts.values()).actual
-    return workers if share**slow_jobs <= MAX_CHANCE else []
+    return (
+        workers if len(own) >= MIN_HANGING_JOBS and own == find_long_runs(backlog, periods) else []
+    )
+
+
+def _find_slow_workers(by_worker: dict[str | None, Comparison], slow_jobs: float) -> list[str]:
+    """Return the workers that account for slower jobs, unless a few slow jobs may have met there by chance."""
+    if not (workers := find_sources(by_worker)):
+        return []
+    own = sum(by_worker[name].actual for name in workers)
+    share = own / Comparison.add_up(by_worker.values()).actual
+    chance = share**slow_jobs * math.comb(len(by_worker), len(workers))
+    return workers if chance <= MAX_CHANCE else []
 
 
 def _find_tasks_and_tenants(
     measured: Measurement, by_tenant: dict[str | None, Comparison]
 ) -> tuple[list[str], list[str]]:
-    """Return the tasks and the tenants that account for slower jobs.
+    """Return the tasks and the tenant that account for slower jobs.
 
-    The jobs of one slow tenant have some tasks, and the other way round. The shorter list explains both.
+    The jobs of a slow tenant have some tasks too. Those are named only if there is just one.
     """
     tasks = find_sources(measured.in_period, measured.slow_jobs)
     tenants = find_sources(by_tenant, measured.slow_jobs)
-    if 0 < len(tasks) < len(tenants):
+    # Slot time also rises for a tenant that runs other tasks than usual, so several tenants say little.
+    if len(tenants) != 1:
         return tasks, []
     excess = sum(measured.in_period[task].excess for task in tasks)
     has_nearly_all = (
         excess >= TASK_SHARE_BESIDE_TENANT * Comparison.add_up(measured.in_period.values()).excess
     )
-    if tenants and (len(tenants) < len(tasks) or not has_nearly_all):
+    if len(tasks) > 1 or not has_nearly_all:
         return [], tenants
     return tasks, tenants
 
