@@ -131,8 +131,9 @@ def _count_errors(outbreak: Outbreak, estimate: Estimate) -> dict[str | None, fl
         if names[outbreak.scope] == outbreak.name:
             errors[failure.error] += weight
     unkept = estimate.unkept[outbreak.name] if outbreak.scope == "task" else estimate.unkept.total()
-    if unkept := min(unkept, round(outbreak.tally.hits - sum(errors.values()))):
-        errors[None] = max(0, unkept)
+    unexplained = round(outbreak.tally.hits - sum(errors.values()))
+    if unkept and unexplained > 0:
+        errors[None] = min(unkept, unexplained)
     return errors
 
 

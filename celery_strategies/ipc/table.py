@@ -133,7 +133,7 @@ class WorkerState(SharedStruct):
     run_file_offset: int
     #: The number of the last call that has reported usage.
     usage_report_number: int
-    #: The Unix time of the first such report after the shutdown began, or 0.
+    #: The Unix time of the first usage report after the shutdown began, or 0.
     first_stopping_report_at: float
 
 

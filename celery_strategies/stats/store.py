@@ -159,9 +159,8 @@ def compact_log(store: Store, queue: str) -> Iterator[None]:
         if end <= now:
             fitting = _count_fitting_tenants(store) if len(bucket.tenants) > 1 else 1
             bucket.shrink(min(resolution.tenants, fitting))
-            if (
-                resolution != RESOLUTIONS[0]
-            ):  # The figures of each live worker come from the finest.
+            # The figures of each live worker come from the finest buckets, so those keep all.
+            if resolution != RESOLUTIONS[0]:
                 bucket.drop_surplus_workers()
         ttl = math.ceil(end + resolution.retention - now)
         buckets += f"{resolution.interval}:{start}", ttl, bucket.encode()
