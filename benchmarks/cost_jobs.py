@@ -71,7 +71,7 @@ else:
         app.conf.strategies_fair_share = lambda job: job.argument("tenant")
     if LIBRARY == "history":
         # Few enough that each job soon pushes out another.
-        app.conf.strategies_keep_succeeded = 100
+        app.conf.strategies_history = 100
     if LIBRARY in ("recommended", "history"):
         # An earlier commit may lack the strategy.
         strategies = import_module("celery_strategies.strategies").STRATEGIES

@@ -53,7 +53,7 @@ SETTINGS = {
     "group_key_header",
     "strict",
     "sentinel_pause",
-    "keep_succeeded",
+    "history",
     "silenced_checks",
 }
 SCHEMES = {"valkey", "valkeys", "redis-cluster", "rediss-cluster", "valkey-cluster"}

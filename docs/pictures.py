@@ -207,7 +207,7 @@ def main(folder: Path, docs_only: bool) -> None:
             "task_default_queue": "reports",
             "result_backend": redis.url,
             "strategies_fair_share": True,
-            "strategies_keep_succeeded": 1000,
+            "strategies_history": 1000,
         }
         app = make_app(settings)
         for name, queues in WORKERS.items():

@@ -54,7 +54,7 @@ else:
     # However many customers export at once, a quarter of the slots stays free for the short tasks.
     app.conf.strategies_limits = {"queues": {"long": {"to": "75%"}}}
     # For the dashboard: list finished jobs, and accept that the example's Redis keeps nothing on disk.
-    app.conf.update(strategies_keep_succeeded=200, strategies_silenced_checks=["persistence"])
+    app.conf.update(strategies_history=200, strategies_silenced_checks=["persistence"])
     use_quota = limit(
         name="tokens",
         rate=f"{TOKENS_PER_SECOND}/s",

@@ -28,8 +28,8 @@ UNKNOWN = "-"
 OTHERS = "(others)"
 #: What an empty list of such jobs says.
 HISTORY_HINT = (
-    "Succeeded, cancelled and expired jobs are kept only if strategies_keep_succeeded is set, "
-    "as in strategies_keep_succeeded = 1000."
+    "Succeeded, cancelled and expired jobs are kept only if strategies_history is set, "
+    "as in strategies_history = 1000."
 )
 
 #: The maximum number of jobs, queues, tasks, tenants or workers that a message lists.

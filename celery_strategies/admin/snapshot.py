@@ -42,7 +42,7 @@ class JobState(str, Enum):
         PAUSED: Queued while its queue or tenant is paused, or set aside by a worker because its task is paused.
         RUNNING: Reserved by a slot.
         FAILED: Kept after its last attempt has failed, or because no worker could run it.
-        SUCCEEDED: Ended with `SUCCESS`. Such a job is kept only in the history of `strategies_keep_succeeded`.
+        SUCCEEDED: Ended with `SUCCESS`. Such a job is kept only if `strategies_history` is set.
         CANCELLED: Ended by `cancel` or `revoke()`, and kept in the history.
         EXPIRED: Discarded because its `expires` had passed, and kept in the history.
     """
@@ -462,7 +462,7 @@ class Snapshot:
         is_kept = any(
             queue.counts[state] for queue in self.queues.values() for state in HISTORY_STATES
         )
-        return is_kept or any(worker.keep_succeeded for worker in self.workers)
+        return is_kept or any(worker.history_size for worker in self.workers)
 
     def get_complete_queues(self) -> list[Queue]:
         """Return the queues whose partitions are all reachable. The figures of any other queue are too low."""

@@ -56,8 +56,7 @@ TEMPLATES = {
     "state": "{<queue>}:state",
     "scheduled": "{<queue>}:scheduled",
     "failed": "{<queue>}:failed",
-    # Named like the setting strategies_keep_succeeded, which also covers cancelled and expired jobs.
-    "history": "{<queue>}:succeeded",
+    "history": "{<queue>}:history",
     "cancelled": "{<queue>}:cancelled",
     "expired": "{<queue>}:expired",
     "by_tenant": "{<queue>}:by_tenant",

@@ -124,7 +124,7 @@ def list_jobs(
     states = conditions.get("states", JobState if is_search else ())
     is_missed = slowest or (not page.jobs and any(state in HISTORY_STATES for state in states))
     has_history = any(job.state in HISTORY_STATES for job in page.jobs)
-    if is_missed and not (has_history or read_settings(client.app.conf)[0].keep_succeeded):
+    if is_missed and not (has_history or read_settings(client.app.conf)[0].history):
         print_line(HISTORY_HINT, err=True)
     if as_json:
         print_json(page)

@@ -209,7 +209,7 @@ class Settings:
         heartbeat_interval: Seconds between two renewals of the lease. By default, that follows from the lease.
         lost_job_grace: Seconds for which the started jobs of a worker without a lease are not reported as lost.
         unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
-        keep_succeeded: How many succeeded, cancelled and expired jobs each queue keeps.
+        history: How many succeeded, cancelled and expired jobs each queue keeps.
         sentinel_pause: Whether workers pause and disconnect all clients of the old primary in a Sentinel failover.
         time_slice: Seconds for which a job runs before it yields at a checkpoint.
         fair_share: The tenant resolver, called with an ``OutgoingJob``, or True if producers set the header themselves.
@@ -242,7 +242,7 @@ class Settings:
     heartbeat_interval: float | None = None
     lost_job_grace: float = 300.0
     unknown_task_grace: float = 15.0
-    keep_succeeded: int = 0
+    history: int = 0
     sentinel_pause: bool = False
     time_slice: float = 30.0
     fair_share: Callable[[Any], object] | Literal[True] | None = None

@@ -350,7 +350,7 @@ VALIDATORS: dict[str, Validator] = {
     "heartbeat_interval": partial(_validate_seconds, minimum=MIN_HEARTBEAT_INTERVAL, maximum=10),
     "lost_job_grace": partial(_validate_seconds, minimum=0, maximum=86400),
     "unknown_task_grace": partial(_validate_seconds, minimum=0, maximum=86400),
-    "keep_succeeded": partial(_validate_integer, minimum=0, maximum=10**9),
+    "history": partial(_validate_integer, minimum=0, maximum=10**9),
     "sentinel_pause": _validate_boolean,
     "time_slice": validate_time_slice,
     "fair_share": lambda setting, value: value is True or _resolve_callable(setting, value),

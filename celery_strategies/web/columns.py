@@ -22,7 +22,7 @@ DEFINITIONS = {
     "paused": "Queued jobs whose queue or tenant is paused, and jobs set aside because their task is paused.",
     "running": "Jobs that a slot has reserved.",
     "failed": "Jobs that are kept after their last attempt has failed, or because no worker could run them.",
-    "succeeded": "The newest jobs that have succeeded, as many as strategies_keep_succeeded keeps. Not a total.",
+    "succeeded": "The newest jobs that have succeeded, as many as strategies_history keeps. Not a total.",
     "cancelled": "The newest jobs that were cancelled or revoked. They are kept together with the succeeded ones.",
     "expired": "The newest jobs that a worker has discarded as expired. They are kept in the same way.",
     "backlog": "The waiting, throttled and paused jobs.",

@@ -15,7 +15,7 @@ UUID = "abcd{}000-0000-4000-8000-000000000000"
 @pytest.fixture
 def client(app, redis):
     setup(app)
-    app.conf.strategies_keep_succeeded = 5
+    app.conf.strategies_history = 5
     yield Client(app, Actor("ann", "dashboard"))
     assert not find_inconsistencies(redis.client)
 
@@ -33,7 +33,7 @@ def test_a_cancelled_job_is_kept_with_its_tenant_and_the_user(
     send("a", "elsewhere", tenant="acme", task_id="a", countdown=600)
     if has_worker:
         make_worker("elsewhere").drain()
-        app.conf.strategies_keep_succeeded = 0  # The workers' setting counts.
+        app.conf.strategies_history = 0  # The workers' setting counts.
     client.cancel(JobSelector(tenant="acme"))
     [job] = client.list_jobs(JobSelector(tenant="acme", states=["cancelled"])).jobs
     assert (job.task, job.arguments, job.cancelled_by, job.attempts) == (
@@ -109,7 +109,7 @@ def test_nothing_is_kept_by_default_and_the_list_says_so(
     send("b", expires=-1)
     make_worker().drain()
     assert not redis.client.exists("strategies:records")
-    assert "strategies_keep_succeeded = 1000" in command(f"jobs list --state {state}")
+    assert "strategies_history = 1000" in command(f"jobs list --state {state}")
 
 
 @pytest.mark.parametrize("has_older_worker", [False, True])

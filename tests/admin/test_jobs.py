@@ -95,7 +95,7 @@ def test_a_job_is_listed_in_the_state_in_which_it_is_counted(
     publish("succeeded", tenant="bolt", priority=0)
     Client(app).pause(queue="jobs", tenant="acme")
     publish("expired", tenant="bolt", priority=0, expires=-1)
-    make_worker(strategies_keep_succeeded=3).drain()
+    make_worker(strategies_history=3).drain()
     publish("cancelled", tenant="bolt")
     Client(app).cancel(JobSelector(ids=["cancelled"]))
     Client(app).resume(queue="jobs", tenant="acme")

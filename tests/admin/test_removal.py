@@ -52,7 +52,7 @@ def use(app, send, make_worker, command):
     def use():
         setup(app)
         app.tasks["rated"].rate_limit = "1/h"
-        worker = make_worker("import", strategies_keep_succeeded=200)
+        worker = make_worker("import", strategies_history=200)
         send("done " * 120, "import", tenant="acme")
         send("first throttled", "import", "rated", tenant="acme")
         send("later", "import", "sync", countdown=3600)

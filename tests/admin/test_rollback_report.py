@@ -82,7 +82,7 @@ def test_an_app_without_tasks_leaves_the_report_to_the_real_one(app, redis, lose
 
 def test_a_rollback_names_all_that_stock_workers_ignore(app, send, make_worker, command):
     setup(app)
-    worker = make_worker("jobs,mail", strategies_keep_succeeded=10)
+    worker = make_worker("jobs,mail", strategies_history=10)
     send("a b", tenant="acme")
     send("c", task="fail")
     worker.drain()

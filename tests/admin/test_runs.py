@@ -19,7 +19,7 @@ from tests.support.waiting import wait_until
 @pytest.fixture(params=[False, True], ids=["plain", "tenants"])
 def client(app, request):
     app.conf.strategies_fair_share = request.param
-    app.conf.strategies_keep_succeeded = 10
+    app.conf.strategies_history = 10
     return Client(app)
 
 
@@ -155,7 +155,7 @@ class TestReturnValue:
     def test_it_is_read_when_asked_for_and_shortened(self, app, make_worker, command, keep):
         app.tasks["add"].apply_async(["sun", "day"], task_id="a")
         app.tasks["add"].apply_async([["x" * 900] * 99, []], task_id="long")
-        make_worker(strategies_keep_succeeded=keep).drain()
+        make_worker(strategies_history=keep).drain()
         assert "sunday" not in command("explain a") + command("explain a --json")
         assert command("explain a --return-value").endswith("returned   'sunday'\n")
         assert json.loads(command("explain a --return-value --json"))["return_value"] == "'sunday'"
@@ -165,21 +165,21 @@ class TestReturnValue:
     def test_it_is_hidden_with_the_arguments(self, app, make_worker, keep, is_private):
         app.tasks["add"].keep_failed = not is_private
         app.tasks["add"].apply_async([1, 2], task_id="a", argsrepr=None if is_private else "secret")
-        make_worker(strategies_keep_succeeded=keep).drain()
+        make_worker(strategies_history=keep).drain()
         with pytest.raises(StrategiesError, match="hidden"):
             Client(app).get_return_value("a")
 
     def test_a_missing_value_is_explained(self, send, make_worker, command):
         send("a", task_id="a", ignore_result=True)
         assert "its state is waiting" in command("explain a --return-value", 1)
-        make_worker(strategies_keep_succeeded=10).drain()
+        make_worker(strategies_history=10).drain()
         assert "may ignore its result" in command("explain a --return-value", 1)
 
     def test_that_of_an_earlier_job_with_the_same_id_is_not_shown(self, app, make_worker, clock):
         app.backend.store_result("a", "of another tenant", "SUCCESS")
         clock.advance(600)
         app.tasks["add"].apply_async([1, 2], task_id="a")
-        make_worker(strategies_keep_succeeded=10).drain()
+        make_worker(strategies_history=10).drain()
         with pytest.raises(StrategiesError, match="another job"):
             Client(app).get_return_value("a")
 
@@ -187,7 +187,7 @@ class TestReturnValue:
         setup(app, tenant=lambda job: job.args[0])
         for tenant in ("acme", "bolt"):
             app.tasks["add"].apply_async([tenant, ""], task_id="a")
-        make_worker(strategies_keep_succeeded=10).drain()
+        make_worker(strategies_history=10).drain()
         with pytest.raises(StrategiesError, match="another tenant"):
             Client(app).get_return_value("a")
 

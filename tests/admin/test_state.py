@@ -41,7 +41,7 @@ def every_state(app, make_worker, send, command):
     def broken(name):
         raise KeyError
 
-    worker = make_worker(slots=2, strategies_fair_share=True, strategies_keep_succeeded=3)
+    worker = make_worker(slots=2, strategies_fair_share=True, strategies_history=3)
     send("a", tenant="acme", task_id="cancelled")
     command("jobs cancel cancelled --force")
     send("a", tenant="acme", task_id="expired", expires=-1)

@@ -32,7 +32,7 @@ SHAPES = {
 @pytest.fixture
 def client(app):
     setup(app, tenant=lambda _: "acme")
-    app.conf.update(strategies_keep_succeeded=100, task_ignore_result=False)
+    app.conf.update(strategies_history=100, task_ignore_result=False)
     app.tasks["again"].ignore_result = False
     return Client(app)
 

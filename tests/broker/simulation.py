@@ -129,7 +129,7 @@ class Simulation:
         self.plans = Plans(self.model, store)
         self.queues = [QueueSpec(name, PRIORITIES) for name in options]
         self.max_deliveries = random.choice([0, 1, 2, 3])
-        self.keep_succeeded = random.choice([0, 0, 1, 4])
+        self.history_size = random.choice([0, 0, 1, 4])
         self.history_tenants: dict[str, str | None] = {}
         self.numbers = itertools.count(1)
         self.history: list[str] = []
@@ -791,7 +791,7 @@ class Simulation:
             is_candidate=worker.is_candidate,
             slots=worker.slots,
             lost_job_grace=LOST_JOB_GRACE_MS / 1000,
-            keep_succeeded=self.keep_succeeded,
+            history_size=self.history_size,
             heartbeat_interval=2.5,
         )
 
@@ -992,7 +992,7 @@ class Simulation:
             key = self.store.keys.job_set(queue, RecordState.SUCCEEDED)
             kept = [(name, at.rpartition(" ")[2]) for name, at in messages if at.startswith(key)]
             ended = self.model.history[queue]
-            assert len(kept) == min(len(ended), self.keep_succeeded), (
+            assert len(kept) == min(len(ended), self.history_size), (
                 f"{queue} keeps {kept} of {ended}"
             )
             assert set(kept) <= set(ended), f"{queue} keeps {kept} of {ended}"

@@ -137,7 +137,7 @@ class Configuration:
     #: Give some jobs the id of an earlier job, whose failure is still in the result backend.
     reused_ids: bool = False
     #: Keep the newest ``KEPT_SUCCESSES`` jobs of each queue that have succeeded.
-    keep_succeeded: bool = False
+    keeps_history: bool = False
     faults: tuple[FaultKind, ...] = ()
     #: Run one job at a time, so that a killed job finds an idle slot.
     measure_recovery: bool = False
@@ -310,7 +310,7 @@ def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
         "strategies_unknown_task_grace": UNKNOWN_TASK_GRACE,
         "strategies_lost_job_grace": config.lost_job_grace,
         "strategies_time_slice": TIME_SLICE,
-        "strategies_keep_succeeded": KEPT_SUCCESSES if config.keep_succeeded else 0,
+        "strategies_history": KEPT_SUCCESSES if config.keeps_history else 0,
     }
     if config.signed:
         settings.update(signing.SETTINGS)

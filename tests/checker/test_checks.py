@@ -379,7 +379,7 @@ def test_no_fault_excuses_an_inconsistent_record():
 def test_the_setting_decides_how_many_succeeded_jobs_are_kept(
     keeps, count, has_succeeded, is_right
 ):
-    history = Builder(keep_succeeded=keeps).publish("a").run("a", 0, 1)
+    history = Builder(keeps_history=keeps).publish("a").run("a", 0, 1)
     if has_succeeded:
         history.add(1, "success", "a")
     for _ in range(count):

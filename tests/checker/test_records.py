@@ -15,7 +15,7 @@ ROOT = "strategies:"
 @pytest.fixture
 def client(app, redis, make_worker, send):
     """A server with jobs in every state but the outbox. Each job's id is its state."""
-    worker = make_worker(slots=2, strategies_fair_share=True, strategies_keep_succeeded=5)
+    worker = make_worker(slots=2, strategies_fair_share=True, strategies_history=5)
     send("a", tenant="t", task_id="succeeded")
     send("b", task="fail", tenant="t", task_id="failed")
     send("c d", tenant="t", task_id="scheduled", countdown=3600)
@@ -41,7 +41,7 @@ def client(app, redis, make_worker, send):
         ("{jobs}:jobs:0:t?*", 1),
         ("{jobs}:scheduled", 2),
         ("{jobs}:failed", 1),
-        ("{jobs}:succeeded", 1),
+        ("{jobs}:history", 1),
         ("worker:*", 1),
         ("messages", 7),
         ("repeats", 1),

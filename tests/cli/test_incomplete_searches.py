@@ -72,7 +72,7 @@ def test_a_job_of_protocol_1_may_have_any_task(app, send, command):
 
 @pytest.mark.parametrize("character", ["\u00e9", "\u3042", "\U0001f600"])
 def test_long_arguments_of_a_kept_job_end_with_a_whole_character(app, make_worker, character):
-    worker = make_worker(strategies_keep_succeeded=10)
+    worker = make_worker(strategies_history=10)
     for padding in range(4):
         app.send_task("work", ("x" * padding + character * 600 + " 4711",))
     worker.drain()

@@ -19,7 +19,7 @@ def list_ids(app, selector=SUCCEEDED):
 
 
 def test_a_succeeded_job_is_listed_and_explained(send, make_worker, command):
-    worker = make_worker(strategies_keep_succeeded=10)
+    worker = make_worker(strategies_history=10)
     send("548", task_id="a")
     worker.drain()
     assert " succeeded " in command("jobs list --state succeeded")
@@ -33,7 +33,7 @@ def test_a_succeeded_job_is_listed_and_explained(send, make_worker, command):
 
 
 def test_a_succeeded_job_can_only_be_deleted(app, send, make_worker, command):
-    worker = make_worker(strategies_keep_succeeded=10)
+    worker = make_worker(strategies_history=10)
     send("a", task_id="a")
     worker.drain()
     for verb in ("retry", "run-now", "cancel", "move --to other --create"):
@@ -43,7 +43,7 @@ def test_a_succeeded_job_can_only_be_deleted(app, send, make_worker, command):
 
 
 def test_no_table_and_no_metric_counts_the_kept_jobs(app, send, make_worker, command):
-    worker = make_worker(strategies_keep_succeeded=1)
+    worker = make_worker(strategies_history=1)
     send("a b")
     worker.drain()
     assert "succeeded" not in command("status").splitlines()[0]
@@ -59,10 +59,10 @@ def test_a_vain_search_for_succeeded_jobs_names_the_setting(
 ):
     send("a")
     make_worker().drain()
-    assert "strategies_keep_succeeded" in command(f"jobs list {option}")
+    assert "strategies_history" in command(f"jobs list {option}")
     assert not redis.client.exists("strategies:records", "strategies:messages")
     assert command("jobs list") == "No job matches.\n"
-    app.conf.strategies_keep_succeeded = 1
+    app.conf.strategies_history = 1
     assert command(f"jobs list {option}") == "No job matches.\n"
 
 
@@ -95,7 +95,7 @@ def test_a_search_without_a_word_does_not_select_all_jobs(words):
 
 
 def test_a_job_is_found_by_its_arguments_in_every_state(app, send, make_worker):
-    worker = make_worker(strategies_keep_succeeded=10)
+    worker = make_worker(strategies_history=10)
     send("548 549")
     send("548 549", task="fail")
     send("548 549", countdown=600)
@@ -110,7 +110,7 @@ def test_the_arguments_of_a_private_task_are_not_kept(app, redis, make_worker):
     @app.task(name="login", shared=False, keep_failed=False)
     def login(password): ...
 
-    worker = make_worker(strategies_keep_succeeded=10)
+    worker = make_worker(strategies_history=10)
     login.delay("secret")
     login.delay(password="secret")
     login.starmap([["secret"]]).delay()
@@ -128,7 +128,7 @@ def test_the_arguments_of_a_private_task_are_not_kept(app, redis, make_worker):
 def test_a_real_worker_keeps_the_newest_jobs_of_each_queue_without_their_bodies(
     app, redis, send, start_worker, pool
 ):
-    start_worker("jobs,mail", pool=pool, strategies_keep_succeeded=3)
+    start_worker("jobs,mail", pool=pool, strategies_history=3)
     send("m", "mail", task_id="m")
     wait_until(lambda: list_ids(app) == ["m"], "the first job is kept")
     for number in range(8):
@@ -148,7 +148,7 @@ class TestMemoryBudget:
 
     def test_a_real_worker_keeps_no_more_than_fits(self, app, redis, send, start_worker):
         count = 1500
-        start_worker(pool="threads", strategies_keep_succeeded=10**6)
+        start_worker(pool="threads", strategies_history=10**6)
         for number in range(count):
             send("x" * 900, task_id=str(number))
         wait_until(lambda: Client(app).get_job(str(count - 1)).finished_at, "all have run", 120)

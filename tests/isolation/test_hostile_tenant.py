@@ -32,7 +32,7 @@ def test_their_jobs_all_run_and_their_failed_jobs_can_all_be_retried(
     app.conf.update(
         broker_url=start_redis("--maxmemory", "25mb").url,
         strategies_limits={"tenants": {"*": {"to": 1}}},
-        strategies_keep_succeeded=60,
+        strategies_history=60,
         strategies_max_deliveries=2,
     )
     workers = [

@@ -67,7 +67,7 @@ def test_a_fixed_cost_has_no_bound(app, make_worker):
 
 def test_a_flood_erases_only_its_own_history(app, make_worker, send):
     worker, client = (
-        make_worker(strategies_fair_share=True, strategies_keep_succeeded=5),
+        make_worker(strategies_fair_share=True, strategies_history=5),
         Client(app),
     )
     send("x", tenant="acme", task_id="cancelled", countdown=3600)
@@ -83,7 +83,7 @@ def test_a_flood_erases_only_its_own_history(app, make_worker, send):
 
 
 def test_an_active_tenant_has_a_history_among_many_quiet_ones(app, make_worker, send):
-    worker = make_worker(strategies_fair_share=True, strategies_keep_succeeded=50)
+    worker = make_worker(strategies_fair_share=True, strategies_history=50)
     for number in range(50):
         send("x", tenant=f"t{number}")
     worker.drain()

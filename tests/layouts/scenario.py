@@ -25,7 +25,7 @@ DELAY = 300
 
 def configure(app: Celery, server: RedisServer) -> None:
     """Add settings and tasks to an app of the test project. The stored samples need these tasks for good."""
-    app.conf.update(strategies_keep_succeeded=10, strategies_lease=10)
+    app.conf.update(strategies_history=10, strategies_lease=10)
     setup(app, tenant=lambda job: None)
 
     def write(entry: str) -> None:

@@ -551,7 +551,7 @@ def make_lifecycle(app, clock, kind):
         app.conf.update(strategies_group_mode="fifo", strategies_group_key=get_tenant)
     app.conf.update(
         task_queues=[Queue(name, routing_key=name) for name in QUEUES],
-        strategies_keep_succeeded=100,
+        strategies_history=100,
         strategies_lease=2,
         strategies_lost_job_grace=0,
         strategies_max_deliveries=0,

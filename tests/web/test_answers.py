@@ -18,7 +18,7 @@ from tests.support.waiting import wait_until
 @pytest.fixture(autouse=True)
 def _keep_history(app):
     setup(app)
-    app.conf.strategies_keep_succeeded = 10
+    app.conf.strategies_history = 10
 
 
 def read_backlog(client, path):
@@ -46,7 +46,7 @@ def test_a_return_value_is_shown_on_request_escaped_and_only_with_arguments(
     app, client, build_client, make_worker, keep
 ):
     app.tasks["add"].apply_async(["<scr", "ipt>"], task_id="a")
-    make_worker(strategies_keep_succeeded=keep).drain()
+    make_worker(strategies_history=keep).drain()
     assert "return-value" not in client.get("job?id=a").text
     assert "only on a dashboard with --arguments" in client.http.get("/return-value?id=a").text
     allowed = build_client(show_arguments=True, read_only=True)

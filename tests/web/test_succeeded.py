@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-SETTING = "only if strategies_keep_succeeded is set"
+SETTING = "only if strategies_history is set"
 
 
 @pytest.fixture
 def succeeded(send, make_worker):
-    worker = make_worker(strategies_keep_succeeded=10)
+    worker = make_worker(strategies_history=10)
     send("548", task_id="wanted")
     send("15480", task_id="other")
     worker.drain()

@@ -74,7 +74,7 @@ def explain_backlog(backlog: Backlog) -> Explanation | None:
     if periods.usual:
         details = [*moved, *held, *_describe_usual(results)]
     else:
-        details = [*held, *moved, "There is no history from before the backlog to compare with"]
+        details = [*held, *moved, "There are no statistics from before the backlog to compare with"]
     message = ". ".join([_describe_backlog(backlog), *details])
 
     if changes:

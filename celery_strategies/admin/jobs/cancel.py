@@ -360,7 +360,7 @@ class Reporter:
             {replace_surrogates(task)} - self._app.tasks.keys()
         )
         return HistorySettings(
-            self._settings.keep_succeeded, sorted(private), self._settings.tenant_header
+            self._settings.history, sorted(private), self._settings.tenant_header
         )
 
     def close(self) -> None:

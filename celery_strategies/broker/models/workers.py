@@ -45,7 +45,7 @@ class WorkerInfo:
     #: Whether a job's priority counts before the strategy.
     priority_across_queues: bool = False
     #: How many jobs the history of each of the worker's queues has, and the tasks whose arguments are left out of it.
-    keep_succeeded: int = 0
+    history_size: int = 0
     private_tasks: tuple[str, ...] = ()
     #: The lease, in seconds, while the worker has a queue with a single active consumer, or a standby.
     short_lease: float | None = None

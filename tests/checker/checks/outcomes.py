@@ -105,9 +105,9 @@ def check_succeeded_jobs(history: History) -> Iterator[Violation]:
             )
     kept = [*kept, *history.select("discarded")]
     for queue, count in Counter(event.text for event in kept).items():
-        if count > KEPT_SUCCESSES * history.config.keep_succeeded:
+        if count > KEPT_SUCCESSES * history.config.keeps_history:
             yield Violation("kept success", f"{queue} keeps {count} jobs")
-    if history.config.keep_succeeded and not kept:
+    if history.config.keeps_history and not kept:
         runs = (run for run in history.runs if not run.losses)
         if any(history.results[run.job.id] == "SUCCESS" for run in runs):
             yield Violation("kept success", "no job is kept")
