@@ -26,13 +26,13 @@ groups:
         annotations:
           summary: "A job of {{ $labels.queue }} has been running for {{ $value | humanizeDuration }}."
 
-      - alert: CeleryLongWait
+      - alert: CeleryJobWaitsTooLong
         expr: celery_strategies_oldest_wait_seconds > 15 * 60 # the longest acceptable wait
         for: 2m
         annotations:
           summary: "A job of {{ $labels.queue }} has been waiting for {{ $value | humanizeDuration }}."
 
-      - alert: CeleryLongWaits
+      - alert: CeleryHighP95Wait
         expr: >
           histogram_quantile(0.95, sum by (queue, le) (rate(celery_strategies_wait_seconds_bucket[30m])))
           > 20 * 60 # the longest acceptable wait
@@ -85,7 +85,7 @@ groups:
         annotations:
           summary: "{{ $value }} ordered sequences of {{ $labels.queue }} wait until a failed job is retried or deleted."
 
-      - alert: CeleryAbortedJobs
+      - alert: CeleryFailedJobsNotRun
         expr: celery_strategies_failed_not_run > 0
         for: 1m
         annotations:

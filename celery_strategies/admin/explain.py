@@ -261,7 +261,7 @@ def _describe_key(job: Job) -> str:
     if job.unique_mode == "debounce":
         return f". It is debounced, and has the arguments of the last of {format_count(job.merged_calls + 1, 'call')}"
     duplicates = format_count(job.merged_calls, "duplicate")
-    return f". It is unique until its {job.unique_mode}, and has suppressed {duplicates}"
+    return f". It is unique until its {job.unique_mode}, and has merged {duplicates}"
 
 
 def _describe_reservation(
@@ -279,8 +279,8 @@ def _describe_reservation(
             if acked_early
             else "Any live worker with -P strategies requeues the job"
         )
-    runtime = format_duration(snapshot.now - tag.fetched_at_us / 1_000_000)
-    return f"has been running on {worker.name if worker else tag.worker_id} for {runtime}"
+    run_time = format_duration(snapshot.now - tag.fetched_at_us / 1_000_000)
+    return f"has been running on {worker.name if worker else tag.worker_id} for {run_time}"
 
 
 @dataclass
@@ -589,15 +589,15 @@ class _Explainer:
         return bool(has_jobs and queue.limit.get_capacity(self.snapshot.now))
 
     def _describe_jobs(self, jobs: Sequence[RunningJob]) -> str:
-        """List the task, id, worker and runtime of the first few running jobs."""
+        """List the task, id, worker and run time of the first few running jobs."""
         descriptions = []
         for job in jobs[:MAX_LISTED_NAMES]:
             envelope, _ = self.store.get_reserved_message(job.delivery_tag)
             message = summarize_message(envelope or {})  # The job may have finished meanwhile.
             task = " ".join(filter(None, (message.task, message.task_id))) or "a job"
             worker = job.worker if job.worker_is_alive else f"{job.worker} (dead)"
-            runtime = format_age(job.started_at, self.snapshot.now)
-            descriptions.append(f"{task} on {worker} for {runtime}")
+            run_time = format_age(job.started_at, self.snapshot.now)
+            descriptions.append(f"{task} on {worker} for {run_time}")
         return format_names(descriptions, len(jobs))
 
 

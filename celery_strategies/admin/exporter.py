@@ -81,7 +81,7 @@ METRICS = {
         "Failed jobs as a fraction of those that have ended there in that time. Absent if none has.",
         ("worker",),
     ),
-    "worker_mean_runtime_seconds": Metric(
+    "worker_mean_run_time_seconds": Metric(
         "Mean run time of those attempts. Absent without any.", ("worker",)
     ),
     "jobs": Metric(
@@ -89,7 +89,7 @@ METRICS = {
         ("queue", "state"),
     ),
     "slots_wanted": Metric("Running jobs plus jobs that are ready to start.", ("queue",)),
-    "longest_run_seconds": Metric("Runtime of the oldest running job.", ("queue",)),
+    "longest_run_seconds": Metric("Run time of the oldest running job.", ("queue",)),
     "consumers": Metric("A queue's workers, excluding standby and stopping ones.", ("queue",)),
     "oldest_wait_seconds": Metric(
         "Age of the oldest waiting job whose tenant is within its limit. Absent if unknown. May be a lower bound.",
@@ -171,7 +171,7 @@ TASK_COUNTERS = {"merged": "merged_calls_total", "yielded": "yields_total"}
 
 #: All histograms, named in the same way.
 HISTOGRAMS = {
-    "runtime_seconds": Metric("Run time of the attempts that have ended.", ("task",)),
+    "run_time_seconds": Metric("Run time of the attempts that have ended.", ("task",)),
     "wait_seconds": Metric(
         "Time from the publication or the ETA of a job to its start, if known.", ("queue",)
     ),
@@ -215,15 +215,15 @@ class MetricsCollector(Collector):
             families = {
                 name: family for name, family in families.items() if "partition" not in name
             }
-        runtimes = {name: task.activity.totals.runtimes for name, task in snapshot.tasks.items()}
-        runtimes = {name: histogram for name, histogram in runtimes.items() if histogram.buckets}
+        run_times = {name: task.activity.totals.run_times for name, task in snapshot.tasks.items()}
+        run_times = {name: histogram for name, histogram in run_times.items() if histogram.buckets}
         # Queues without any wait have zeros, so that a rate includes the first job.
         waits = {
             queue.name: queue.usage_counters.total.waits for queue in snapshot.get_complete_queues()
         }
         return [
             *families.values(),
-            _build_histogram("runtime_seconds", runtimes),
+            _build_histogram("run_time_seconds", run_times),
             _build_histogram("wait_seconds", waits),
         ]
 
@@ -340,8 +340,8 @@ def _iter_worker_samples(snapshot: Snapshot) -> Iterator[_Sample]:
         yield "worker_attempts", (name,), usage.attempts
         if usage.failure_rate is not None:
             yield "worker_failure_ratio", (name,), usage.failure_rate
-        if usage.mean_runtime is not None:
-            yield "worker_mean_runtime_seconds", (name,), usage.mean_runtime
+        if usage.mean_run_time is not None:
+            yield "worker_mean_run_time_seconds", (name,), usage.mean_run_time
 
 
 def _iter_partition_samples(partition: Partition) -> Iterator[_Sample]:

@@ -56,7 +56,7 @@ def format_duration(seconds: float, decimals: int = 1) -> str:
     return f"{max(0, seconds):.{decimals}f} s"
 
 
-def format_runtime(seconds: float | None) -> str:
+def format_run_time(seconds: float | None) -> str:
     """Format a run time, such as ``2.5 ms`` or ``3.2 s``."""
     if seconds is None:
         return UNKNOWN

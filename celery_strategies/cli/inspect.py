@@ -145,7 +145,7 @@ def _print_workers(snapshot: Snapshot) -> None:
             slots,
             usage.attempts,
             format_fraction(usage.failure_rate),
-            Seconds(usage.mean_runtime),
+            Seconds(usage.mean_run_time),
             worker.pool,
             worker.strategy,
             worker.release,
@@ -242,8 +242,8 @@ def _print_tasks(all_tasks: list[Task], max_rows: int, more_hint: str | None = N
             (
                 format_task(task.name),
                 *_format_activity(task.activity),
-                Seconds(recent.mean_runtime),
-                Seconds(recent.p95_runtime),
+                Seconds(recent.mean_run_time),
+                Seconds(recent.p95_run_time),
                 note,
             )
         )

@@ -26,7 +26,7 @@ from celery_strategies.admin.formatting import (
     format_names,
     format_progress,
     format_result,
-    format_runtime,
+    format_run_time,
     format_time,
 )
 from celery_strategies.admin.jobs.search import SHORT_ID_PATTERN
@@ -181,7 +181,7 @@ def _format_row(job: Job, now: float, with_arguments: bool) -> tuple[Cell, ...]:
         cause = f"attempt {job.attempts} raised {job.last_error}"
         note = f"{note}; {cause}" if note else cause
     arguments = truncate_line(format_call(job) or "") if with_arguments else None
-    run_time = None if job.run_time is None else f"ran {format_runtime(job.run_time)}"
+    run_time = None if job.run_time is None else f"ran {format_run_time(job.run_time)}"
     note = "; ".join(filter(None, (arguments, _describe_progress(job), run_time, note)))
     return job.id, job.task or UNKNOWN, job.queue, job.tenant, job.state.value, age, note
 

@@ -141,7 +141,7 @@ def _serialize_worker(snapshot: Snapshot, worker: RegisteredWorker) -> dict[str,
         "running": len(worker.running_jobs),
         "attempts": usage.attempts,
         "failure_rate": usage.failure_rate,
-        "mean_run_time": usage.mean_runtime,
+        "mean_run_time": usage.mean_run_time,
         "release": worker.release,
         "celery_release": worker.celery_release,
     }
@@ -168,8 +168,8 @@ def _serialize_activity(activity: Activity) -> dict[str, object]:
         "throughput": activity.throughput,
         "failure_rate": activity.failure_rate,
         "retry_rate": activity.retry_rate,
-        "mean_run_time": recent.mean_runtime,
-        "p95_run_time": recent.p95_runtime,
+        "mean_run_time": recent.mean_run_time,
+        "p95_run_time": recent.p95_run_time,
         "totals": {counter: getattr(activity.totals, counter) for counter in COUNTERS},
     }
 

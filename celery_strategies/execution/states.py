@@ -44,7 +44,7 @@ class TraceResult(NamedTuple):
     #: The ``repr`` of the return value, or an ``ExceptionInfo``.
     value: Any
     #: In seconds.
-    runtime: float
+    run_time: float
 
     @property
     def error(self) -> BaseException | None:

@@ -125,7 +125,7 @@ class Stats(Figures):
         backoff: Attempts that raised ``Backoff``, and were put back.
         merged: Deduplicated calls of unique or debounced tasks. These are not attempts.
         yielded: How often jobs gave up their slot at a checkpoint, to resume later. These are not attempts.
-        runtimes: The attempts of a worker that has died are not measured.
+        run_times: The attempts of a worker that has died are not measured.
     """
 
     succeeded: int = 0
@@ -136,7 +136,7 @@ class Stats(Figures):
     backoff: int = 0
     merged: int = 0
     yielded: int = 0
-    runtimes: Histogram = field(default_factory=Histogram)
+    run_times: Histogram = field(default_factory=Histogram)
 
     @property
     def attempts(self) -> int:
@@ -159,14 +159,14 @@ class Stats(Figures):
         return self.retried / self.attempts if self.attempts else None
 
     @property
-    def mean_runtime(self) -> float | None:
+    def mean_run_time(self) -> float | None:
         """In seconds. None if no attempt was measured."""
-        return self.runtimes.mean
+        return self.run_times.mean
 
     @property
-    def p95_runtime(self) -> float | None:
+    def p95_run_time(self) -> float | None:
         """The seconds within which 95 % of the attempts ended. None if none was measured."""
-        return self.runtimes.get_quantile(0.95)
+        return self.run_times.get_quantile(0.95)
 
 
 #: The attributes of ``Stats`` that count something.
@@ -206,7 +206,7 @@ class WorkerUsage(Stats):
         """Count the end of a run. *counter* is one of ``COUNTERS``."""
         setattr(self, counter, getattr(self, counter) + 1)
         if counter != "yielded":
-            self.runtimes.observe(run_time)
+            self.run_times.observe(run_time)
 
 
 @dataclass

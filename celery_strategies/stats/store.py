@@ -220,12 +220,12 @@ def _parse_counts(hashes: list[list[bytes]] | None) -> UsageByTenant:
     tasks = defaultdict[str, Stats](Stats)
     for name, count in outcomes.items():
         counter, index, task = name.split(":", 2)
-        if counter == "runtime":
-            tasks[task].runtimes.total = count / 1e6
+        if counter == "run_time":
+            tasks[task].run_times.total = count / 1e6
         else:
             tasks[task].add(Stats.load({counter: count}))
         if index:
-            tasks[task].runtimes.buckets[int(index)] += count
+            tasks[task].run_times.buckets[int(index)] += count
     tenants = {name or None: Usage(failures=count) for name, count in sorted(failures.items())}
     return UsageByTenant(time, time, tenants, Usage(failures=others), dict(tasks))
 

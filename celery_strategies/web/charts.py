@@ -194,7 +194,7 @@ class Charts:
 
     def draw_run_times(self) -> dict[str, object] | None:
         """Return the chart of the mean run time of the attempts that have ended."""
-        mean = Line("mean", "blue", "line", lambda step: _get_stats(None, step).mean_runtime)
+        mean = Line("mean", "blue", "line", lambda step: _get_stats(None, step).mean_run_time)
         return self._draw("seconds", mean)
 
     def draw_waits(self, tenant: str | None = None) -> dict[str, object] | None:

@@ -116,9 +116,9 @@ TASK_COLUMNS: list[Column[Task]] = [
     Column("failure rate", lambda task: task.activity.failure_rate),
     Column("retry rate", lambda task: task.activity.retry_rate),
     Column(
-        "mean run time", lambda task: task.activity.recent and task.activity.recent.mean_runtime
+        "mean run time", lambda task: task.activity.recent and task.activity.recent.mean_run_time
     ),
-    Column("p95", lambda task: task.activity.recent and task.activity.recent.p95_runtime),
+    Column("p95", lambda task: task.activity.recent and task.activity.recent.p95_run_time),
 ]
 WORKER_COLUMNS: list[Column[tuple[RegisteredWorker, WorkerUsage]]] = [
     Column("worker", lambda row: row[0].name, is_text=True),
@@ -129,7 +129,7 @@ WORKER_COLUMNS: list[Column[tuple[RegisteredWorker, WorkerUsage]]] = [
     Column("busy slots", lambda row: len(row[0].running_jobs)),
     Column("attempts", lambda row: row[1].attempts),
     Column("failure rate", lambda row: row[1].failure_rate),
-    Column("mean run time", lambda row: row[1].mean_runtime),
+    Column("mean run time", lambda row: row[1].mean_run_time),
     Column("heartbeat", lambda row: -row[0].last_heartbeat),
 ]
 LIMIT_COLUMNS: list[Column[Limit]] = [

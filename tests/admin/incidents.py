@@ -235,7 +235,7 @@ class Fleet:
         worker.own[task.queue].add_outcome(counter, seconds)
         stats = self._get_interval(task.queue).tasks.setdefault(task.name, Stats())
         setattr(stats, counter, getattr(stats, counter) + 1)
-        stats.runtimes.observe(seconds)
+        stats.run_times.observe(seconds)
         if attempt.error:
             self._failures.append(
                 Failure(self.now, attempt.error, task.queue, task.name, tenant, worker.name)

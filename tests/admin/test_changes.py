@@ -299,7 +299,7 @@ def test_each_worker_has_its_own_figures(fleet, app):
     metrics = scrape(app)
     assert metrics["worker_attempts", broken.name] == 80
     assert metrics["worker_failure_ratio", broken.name] == 0.5
-    assert metrics["worker_mean_runtime_seconds", broken.name] == pytest.approx(1)
+    assert metrics["worker_mean_run_time_seconds", broken.name] == pytest.approx(1)
     broken.stop()
     assert ("worker_attempts", broken.name) not in scrape(app)
 

@@ -131,7 +131,7 @@ def test_a_producer_that_uses_the_package_records_the_time(app, send, get_queue,
 def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker, command):
     send("a b c d e")
     web1, tag, stats_entry = fake_worker(), None, b""
-    for kind, runtime in (
+    for kind, run_time in (
         ("succeeded", 0.02),
         ("succeeded", 0.04),
         ("succeeded", 0.2),
@@ -142,7 +142,7 @@ def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker
             reservation = store.fetch(
                 "web1", 0, [QueueSpec("jobs")], ack=tag, stats_entry=stats_entry
             )
-        tag, stats_entry = reservation.tag, encode_stats_entry(kind, "proj:work", runtime)
+        tag, stats_entry = reservation.tag, encode_stats_entry(kind, "proj:work", run_time)
     web1.store.ack(tag, stats_entry=stats_entry)
     task = json.loads(command("tasks --json"))["proj:work"]
     assert task["totals"] == {
@@ -160,8 +160,8 @@ def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker
     assert " 25.0 %  " in command("status")
     samples = get_samples(app)
     assert samples["attempts_total", "jobs", "proj:work", "succeeded"] == 3
-    assert samples["runtime_seconds_bucket", "proj:work", "0.25"] == 4
-    assert samples["runtime_seconds_sum", "proj:work"] == 2.5
+    assert samples["run_time_seconds_bucket", "proj:work", "0.25"] == 4
+    assert samples["run_time_seconds_sum", "proj:work"] == 2.5
 
 
 def test_recent_figures_forget_old_jobs(clock, send, make_worker, get_queue):

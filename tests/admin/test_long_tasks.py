@@ -34,7 +34,7 @@ def record(store, clock, fake_worker):
             stats[name] = Stats(succeeded=int(jobs["count"]), yielded=int(jobs.get("yielded", 0)))
             for _ in range(stats[name].succeeded):
                 usage.add_start(jobs["wait"])
-                stats[name].runtimes.observe(jobs["run_time"])
+                stats[name].run_times.observe(jobs["run_time"])
         report = UsageByTenant(clock.time() - 1, clock.time(), {None: usage}, tasks=stats)
         report_usage(store, "web1", next(numbers), "jobs", report)
 

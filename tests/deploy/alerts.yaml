@@ -47,7 +47,7 @@ tests:
           - exp_labels: { queue: mail }
             exp_annotations: { summary: A job of mail has been running for 5h 0m 0s. }
       - eval_time: 2m
-        alertname: CeleryAbortedJobs
+        alertname: CeleryFailedJobsNotRun
         exp_alerts:
           - exp_labels: { queue: mail }
             exp_annotations: { summary: No worker can run 2 jobs of mail. }
@@ -71,7 +71,7 @@ tests:
       - { series: 'celery_strategies_attempts_total{task="hook", outcome="succeeded"}', values: 7x60 }
     alert_rule_test:
       - eval_time: 3m
-        alertname: CeleryLongWait
+        alertname: CeleryJobWaitsTooLong
         exp_alerts:
           - exp_labels: { queue: mail }
             exp_annotations: { summary: A job of mail has been waiting for 21m 0s. }
@@ -122,7 +122,7 @@ tests:
       - { series: 'celery_strategies_wait_seconds_bucket{queue="fast", le="+Inf"}', values: 0+100x60 }
     alert_rule_test:
       - eval_time: 10m
-        alertname: CeleryLongWaits
+        alertname: CeleryHighP95Wait
         exp_alerts:
           - exp_labels: { queue: mail }
             exp_annotations: { summary: The slowest 5 % of the jobs of mail wait for more than 33m 20s. }

@@ -180,7 +180,7 @@ def test_a_day_with_100_000_tenants_takes_bounded_memory_and_names_last_nights_w
                 usage.add_start(random.lognormvariate(0, 2))
         whale = {"whale": Usage(3600)} if step == 12 else {}
         waits = [usage.waits for usage in tenants.values()]
-        tasks = {f"proj.task{n}": Stats(20, runtimes=waits[n]) for n in range(10)}
+        tasks = {f"proj.task{n}": Stats(20, run_times=waits[n]) for n in range(10)}
         stored.send(UsageByTenant(tenants={**tenants, **whale}, tasks=tasks))
         sizes.append(stored.measure())
     assert max(sizes) < 200_000, max(sizes)
@@ -295,7 +295,7 @@ def test_a_counter_of_a_newer_version_is_kept_and_a_missing_one_is_zero(stored, 
     assert vars(stored.get_period(MAX_PERIOD).tasks["work"])["not_yet_known"] == 3
     encoded = fleet.store.connection.execute("HGET", TOTALS, "totals")
     row = json.loads(zlib.decompress(encoded))["tasks"]["work"]
-    assert row == {"succeeded": 2, "not_yet_known": 3, "sizes": [1.5, 3, 1], "runtimes": [0, 0]}
+    assert row == {"succeeded": 2, "not_yet_known": 3, "sizes": [1.5, 3, 1], "run_times": [0, 0]}
 
 
 @pytest.mark.parametrize("name", ["usage", "usage_failures", "stats"])

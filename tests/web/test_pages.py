@@ -365,6 +365,6 @@ def test_unique_jobs_backoffs_and_costs_are_shown(app, client, store, fake_worke
         "api backing off until .* weighted: 40 units charged", client.read_rows("limits")[0]
     )
     assert re.search("Merged calls 1 .* Back-offs 1 ", client.read("task?name=sync"))
-    assert "It is unique until its end, and has suppressed 1 duplicate" in client.read(
+    assert "It is unique until its end, and has merged 1 duplicate" in client.read(
         f"job?id={job_id}"
     )

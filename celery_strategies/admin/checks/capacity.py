@@ -267,8 +267,8 @@ def _is_mostly_retries(snapshot: Snapshot, queues: list[Queue]) -> bool:
     """Return whether retry storms take most of the slot time of some queues."""
     storms = find_retry_storms(Outcomes.read(snapshot))
     tasks = [item for queue in queues for item in queue.usage.tasks.items()]
-    wasted = sum(stats.runtimes.total for name, stats in tasks if name in storms)
-    return 2 * wasted > sum(stats.runtimes.total for _, stats in tasks)
+    wasted = sum(stats.run_times.total for name, stats in tasks if name in storms)
+    return 2 * wasted > sum(stats.run_times.total for _, stats in tasks)
 
 
 def _check_hanging_jobs(
@@ -278,9 +278,9 @@ def _check_hanging_jobs(
 
     def is_hanging(run: Run) -> bool:
         task = snapshot.tasks.get(run.task)
-        if task is None or task.activity.totals.runtimes.buckets.total() < MIN_KNOWN_ATTEMPTS:
+        if task is None or task.activity.totals.run_times.buckets.total() < MIN_KNOWN_ATTEMPTS:
             return False
-        return run.age >= HANGING_RUN_TIMES * (task.activity.totals.runtimes.get_quantile(1) or 0)
+        return run.age >= HANGING_RUN_TIMES * (task.activity.totals.run_times.get_quantile(1) or 0)
 
     old = [
         job

@@ -75,7 +75,7 @@ def _could_benefit(queue: Queue) -> bool:
         return False
     if queue.name == LONG_QUEUE or queue.limit.percent:
         return False  # This is where the long tasks belong.
-    longest = queue.activity.totals.runtimes.get_quantile(1) or 0
+    longest = queue.activity.totals.run_times.get_quantile(1) or 0
     return len(queue.usage_counters.tasks) > 1 and longest >= MIN_LONG
 
 
@@ -93,16 +93,16 @@ def _find_harmless_queues(settings: Settings, snapshot: Snapshot, queue: Queue) 
 
 def _get_run_time(stats: Stats) -> float:
     """Return how long a task's jobs can take. The mean alone would hide a few large exports among many small ones."""
-    return max(stats.mean_runtime or 0, stats.p95_runtime or 0)
+    return max(stats.mean_run_time or 0, stats.p95_run_time or 0)
 
 
 def _split_tasks(tasks: Mapping[str, Stats]) -> Mix:
     """Sort tasks into short and long ones. One that yields its slot is neither."""
     mix = Mix({}, {})
     boundary = None
-    for name, stats in sorted(tasks.items(), key=lambda item: -item[1].runtimes.total):
+    for name, stats in sorted(tasks.items(), key=lambda item: -item[1].run_times.total):
         run_time = _get_run_time(stats)
-        if not stats.runtimes.buckets or stats.yielded:
+        if not stats.run_times.buckets or stats.yielded:
             continue
         boundary = boundary or min(ALWAYS_LONG, SHORT_FRACTION * run_time)
         if run_time < boundary:
@@ -127,7 +127,7 @@ def _check_period(
     other_starts = max(0, usage.total.starts - Stats.add_up(short.values()).attempts)
     slots = sum(worker.slots for worker in queue.consumers)
     # While long jobs fill all slots, one ends about this often. Much shorter waits have other causes.
-    turnover = (of_long.mean_runtime or 0) / max(1, slots)
+    turnover = (of_long.mean_run_time or 0) / max(1, slots)
     min_wait = max(bound for bound in BOUNDS if bound <= max(MIN_WAIT, turnover / 4))
     waits = usage.total.waits.buckets
     delayed = (
@@ -137,7 +137,7 @@ def _check_period(
         delayed < MIN_DELAYED
         # The suggested limit would not have held back so few jobs.
         or max(other_starts, of_long.attempts) <= slots * LONG_QUEUE_PERCENT // 100
-        or of_long.runtimes.total <= MIN_SHARE * Stats.add_up(usage.tasks.values()).runtimes.total
+        or of_long.run_times.total <= MIN_SHARE * Stats.add_up(usage.tasks.values()).run_times.total
     ):
         return None
     when = (

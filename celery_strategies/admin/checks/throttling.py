@@ -30,7 +30,7 @@ from celery_strategies.settings import ALL_TENANTS
 
 #: An override, or a tenant that uses up a limit, is reported from this delay on, in seconds.
 MIN_DELAY = 10
-#: The same for a configured limit. The alert ``CeleryLongWait`` has the same value.
+#: The same for a configured limit. The alert ``CeleryJobWaitsTooLong`` has the same value.
 LONG_DELAY = 15 * 60
 #: This many limits get a finding of their own.
 MAX_FINDINGS = 5

@@ -136,11 +136,11 @@ class Periods:
         """That of all jobs that have ended, before the backlog or since. 0 if none has."""
         periods = filter(None, (self.usual, self.since))
         total = Stats.add_up(stats for period in periods for stats in period.tasks.values())
-        return total.mean_runtime or 0
+        return total.mean_run_time or 0
 
     def get_usual_run_times(self, task: str) -> Histogram:
         """Return a task's run times from before the backlog. The result is empty for a new task."""
-        return self.usual.tasks.get(task, Stats()).runtimes if self.usual else Histogram()
+        return self.usual.tasks.get(task, Stats()).run_times if self.usual else Histogram()
 
     def get_cost(self, task: str) -> float:
         """Return the seconds that a job of a task usually takes. For a new task, return those that it takes now."""
@@ -151,7 +151,7 @@ class Periods:
 
     def _measure_cost(self, task: str) -> float:
         ages = [run.age for run in self._backlog.runs if run.task == task]
-        ended = self.since.tasks.get(task, Stats()).runtimes
+        ended = self.since.tasks.get(task, Stats()).run_times
         count = ended.buckets.total() + len(ages)
         return (ended.total + sum(ages)) / count if count else self.mean_run_time
 

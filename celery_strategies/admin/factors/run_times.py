@@ -67,7 +67,7 @@ def find_long_runs(backlog: Backlog, periods: Periods) -> list[Run]:
     """Return the running jobs that are far older than the ended jobs of their task."""
 
     def get_mean(task: str) -> float:
-        lately = periods.since.tasks.get(task, Stats()).mean_runtime
+        lately = periods.since.tasks.get(task, Stats()).mean_run_time
         return periods.get_usual_run_times(task).mean or lately or 0
 
     return [
@@ -127,11 +127,11 @@ def _measure(backlog: Backlog, periods: Periods, period: Period) -> Measurement:
         ages = [run.age for run in backlog.runs if run.task == task and run.age > mean]
         if _fails_at_once(stats, mean):
             stats = Stats()
-        jobs = stats.runtimes.buckets.total() + len(ages)
-        seconds[task] = Comparison(stats.runtimes.total + sum(ages), jobs * mean, jobs)
+        jobs = stats.run_times.buckets.total() + len(ages)
+        seconds[task] = Comparison(stats.run_times.total + sum(ages), jobs * mean, jobs)
 
         # A single job of an hour has taken one slot from this period, and not an hour.
-        durations = [*_list_durations(stats.runtimes), *((age, 1) for age in ages)]
+        durations = [*_list_durations(stats.run_times), *((age, 1) for age in ages)]
         capped = [(min(duration, mean + period.seconds), count) for duration, count in durations]
         # Only the jobs that succeed can show that their task is as fast as usual.
         witnesses = max(0, jobs - stats.failed - stats.retried)
@@ -152,7 +152,7 @@ def _are_most_slower(periods: Periods, period: Period) -> bool:
     """Return whether most jobs are of tasks whose median has risen. A few jobs that hang raise only the mean."""
     jobs = Counter[bool]()
     for task, stats in period.tasks.items():
-        median = stats.runtimes.get_quantile(0.5)
+        median = stats.run_times.get_quantile(0.5)
         usual = periods.get_usual_run_times(task).get_quantile(0.5)
         if median is not None and usual is not None and not _fails_at_once(stats, usual):
             jobs[median >= (1 + MIN_RISE) * usual] += stats.attempts
@@ -163,7 +163,7 @@ def _fails_at_once(stats: Stats, usual_seconds: float) -> bool:
     """Return whether most attempts of a task end early with an error. Their run times say nothing about the rest."""
     return (
         2 * (stats.failed + stats.retried) > stats.attempts
-        and (stats.mean_runtime or 0) < usual_seconds
+        and (stats.mean_run_time or 0) < usual_seconds
     )
 
 

@@ -17,13 +17,13 @@ BOUNDS = (*(float(f"{digits}e{power}") for power in range(-3, 7) for digits in _
 OutcomeKind: TypeAlias = Literal["succeeded", "ignored", "expected", "failed", "retried", "backoff"]
 
 
-def encode_stats_entry(counter: str, task: str, runtime: float | None = None) -> bytes:
+def encode_stats_entry(counter: str, task: str, run_time: float | None = None) -> bytes:
     """Return the entry that adds 1 to a counter of a task, and the seconds of an attempt to its run times."""
     name = encode_prefix(task, MAX_TASK_NAME_BYTES)
-    if runtime is None:
+    if run_time is None:
         return b"0 %b::%b" % (counter.encode(), name)
-    microseconds = int(runtime * 1e6) if runtime > 0 else 0
-    return b"%d %b:%d:%b" % (microseconds, counter.encode(), bisect_left(BOUNDS, runtime), name)
+    microseconds = int(run_time * 1e6) if run_time > 0 else 0
+    return b"%d %b:%d:%b" % (microseconds, counter.encode(), bisect_left(BOUNDS, run_time), name)
 
 
 def parse_stats_entry(entry: bytes) -> tuple[str, float]:

@@ -314,14 +314,14 @@ class ProcessPool(SlotPool[Child]):
                 request.on_failure(info := capture_exception(error))
             finally:
                 lost_job_properties.reset(token)
-        runtime = time.time() - child.state.started_at
+        run_time = time.time() - child.state.started_at
         if "task-retried" in events and reason is CancelReason.REVOKED:
             end_later_steps(request.task.backend, upstream.get_context(request))
             upstream.discard(request, reason.value)
         elif "task-retried" in events:
-            child.state.stats_entry = encode_stats_entry("retried", request.type, runtime)
+            child.state.stats_entry = encode_stats_entry("retried", request.type, run_time)
         elif "task-failed" in events:
-            child.state.stats_entry = encode_stats_entry("failed", request.type, runtime)
+            child.state.stats_entry = encode_stats_entry("failed", request.type, run_time)
             # The traceback would show only the main process.
             job.failure = describe_failure(info)._replace(traceback="")
 

@@ -1,7 +1,7 @@
 -- Count how the jobs of each queue end, until the next report takes the counts (see stats/store.py). Only scripts see
 -- all outcomes, since a job also fails when its worker dies.
 --
--- One hash has a field `<counter>:<run time bucket>:<task>` for each count, and `runtime::<task>` for the total run
+-- One hash has a field `<counter>:<run time bucket>:<task>` for each count, and `run_time::<task>` for the total run
 -- time in microseconds. Another has the failures by tenant.
 local stats = { TTL_MS = 7 * clock.DAY_MS }
 
@@ -25,13 +25,13 @@ end
 
 -- Count a stats entry, and a failure also for the tenant of `subqueue`. An empty string is ignored.
 function stats.record(queue, stats_entry, subqueue)
-  local runtime_us, field, task = stats_entry:match('^(%d+) ([%w_]+:%d*:(.*))$')
+  local run_time_us, field, task = stats_entry:match('^(%d+) ([%w_]+:%d*:(.*))$')
   if field then
     local key = keys.stats(queue)
     if call('HINCRBY', key, field, '1') == 1 then
       set_time(queue)
     end
-    call('HINCRBY', key, 'runtime::' .. task, runtime_us)
+    call('HINCRBY', key, 'run_time::' .. task, run_time_us)
     if field:find('^failed:') then
       count_for_tenant(queue, subqueue)
     end
