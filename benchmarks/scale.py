@@ -36,7 +36,7 @@ from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.store import Store
 from celery_strategies.ipc.control_log import AddQueue
-from celery_strategies.ipc.reports import ReportWriter
+from celery_strategies.ipc.notices import NoticeWriter
 from celery_strategies.ipc.shared import WorkerConfig
 from celery_strategies.ipc.table import Phase
 from celery_strategies.partitions import open_partitions
@@ -84,12 +84,12 @@ def reserve(store: Store, worker_id: str, slots: int) -> None:
         assert store.fetch(worker_id, slot, [QueueSpec("jobs")])
 
 
-def create_busy_sidecar(url: str, slots: int, reports: ReportWriter) -> Sidecar:
+def create_busy_sidecar(url: str, slots: int, notices: NoticeWriter) -> Sidecar:
     """Return the sidecar of a worker with three queues, whose slots all run a job."""
     name = uuid.uuid4().hex[:12]
     info = WorkerInfo(name, os.getpid(), time.time(), lease=40, heartbeat_interval=10)
     worker = WorkerConfig(name, info, ("job",), slots)
-    context = SidecarContext(SidecarConfig(worker, [Connection(url)], None, 5), reports)
+    context = SidecarContext(SidecarConfig(worker, [Connection(url)], None, 5), notices)
     for position, queue in enumerate(("jobs", "reports", "emails")):
         context.control_log.broadcast(AddQueue(QueueSpec(queue), FAIR, position))
     context.table.worker.peak_slots = slots
@@ -107,7 +107,7 @@ def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 40) ->
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     with run_redis() as server, open(os.devnull, "wb") as discard:  # noqa: PTH123
         fill(server, workers * slots + 1000, "acme")
-        reports, sidecars = ReportWriter(discard.fileno()), list[Sidecar]()
+        notices, sidecars = NoticeWriter(discard.fileno()), list[Sidecar]()
         schedule: list[tuple[float, int]] = []
 
         def run_until(deadline: float) -> None:
@@ -120,7 +120,7 @@ def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 40) ->
                 )
 
         for number in range(workers):
-            sidecars.append(create_busy_sidecar(server.url, slots, reports))
+            sidecars.append(create_busy_sidecar(server.url, slots, notices))
             heapq.heappush(schedule, (time.monotonic(), number))
             run_until(time.monotonic())
         run_until(time.monotonic() + 20)

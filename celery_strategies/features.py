@@ -28,7 +28,7 @@ FEATURES: dict[str, Host] = {
     "celery_strategies.resumable.feature:ResumableJobs": "worker",
     "celery_strategies.deduplication.feature:Deduplication": "worker",
     "celery_strategies.topics.feature:Topics": "worker",
-    "celery_strategies.stats.reporter:Statistics": "sidecar",
+    "celery_strategies.stats.updater:Statistics": "sidecar",
 }
 
 #: ``TaskDelivery`` and ``Gate``. They are parameters because their modules import this one.

@@ -185,7 +185,7 @@ def _describe_crashes(outcomes: Outcomes, crashes: Crashes, failures: Sequence[F
         message += f", {_format_share(counts, workers)} on {format_subjects('worker', workers)}"
     hint = "look in the machines' logs for what ends them, such as a lack of memory"
     finding = Finding.warning("failures", message, hint).affecting(counts.total())
-    # A worker reports a crash a few seconds after the job has failed.
+    # A worker counts a crash a few seconds after the job has failed.
     lost = [
         each
         for each in failures

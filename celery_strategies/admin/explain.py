@@ -27,7 +27,7 @@ from celery_strategies.admin.formatting import (
     format_tenant,
     format_time,
 )
-from celery_strategies.admin.jobs.custom_states import read_reports
+from celery_strategies.admin.jobs.custom_states import read_stored_states
 from celery_strategies.admin.jobs.search import SHORT_ID_PATTERN
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job
@@ -122,8 +122,8 @@ class JobNotFoundError(StrategiesError):
 
 def explain_outcome(app: Celery, task_id: str) -> Explanation:
     """Describe a job that is not in the broker by what the result backend has, or raise JobNotFoundError."""
-    report = read_reports(app, [task_id]).get(task_id)
-    if report is None or report.outcome is None:
+    stored = read_stored_states(app, [task_id]).get(task_id)
+    if stored is None or stored.outcome is None:
         cause = (
             "it has finished and has no stored result, is a later step of a workflow, "
             "was never published, or went to another broker"
@@ -133,12 +133,12 @@ def explain_outcome(app: Celery, task_id: str) -> Explanation:
         if not (app.backend_cls or app.conf.result_backend):
             cause += ". No result backend is configured: if your app has one, name the app with -A"
         raise JobNotFoundError(
-            f"job {task_id} not found: {cause if report else 'the result backend cannot be read'}"
+            f"job {task_id} not found: {cause if stored else 'the result backend cannot be read'}"
         )
-    ended_at = parse_time(report.date_done)
+    ended_at = parse_time(stored.date_done)
     when = f" at {format_time(ended_at)}" if ended_at else ""
-    error = f": {report.error}" if report.error else ""
-    return Explanation(f"has ended with {report.outcome}{when}{error}", [], outcome=report.outcome)
+    error = f": {stored.error}" if stored.error else ""
+    return Explanation(f"has ended with {stored.outcome}{when}{error}", [], outcome=stored.outcome)
 
 
 def explain_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanation:

@@ -146,7 +146,7 @@ def find_outbreaks(outcomes: Outcomes) -> list[Outbreak]:
             parts["all", ""].append(tally)
             finished += tally.attempts
             expected += tally.expected
-        # A worker's report can be a few seconds later than the counts of its jobs.
+        # A worker's update can be a few seconds later than the counts of its jobs.
         rate = expected / finished if finished else MAX_USUAL_FAILURE_RATE
         for worker in interval.workers.values():
             tally = Tally(interval.start, worker.finished, worker.failed, rate * worker.finished)

@@ -1,4 +1,4 @@
-"""Write the jobs that stock workers report to a log for ``simulate``."""
+"""Write the jobs that stock workers record to a log for ``simulate``."""
 
 from __future__ import annotations
 

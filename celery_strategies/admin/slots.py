@@ -1,7 +1,7 @@
 """How many slots some queues have had over time, and whose they were. This module does no I/O.
 
-Each report of a worker says when the worker has started, and how many slots it has. An idle worker sends no reports.
-So a worker counts from its start until its last report, or until now if it still takes jobs.
+Each update of a worker says when the worker has started, and how many slots it has. An idle worker sends no updates.
+So a worker counts from its start until its last update, or until now if it still takes jobs.
 """
 
 from __future__ import annotations
@@ -40,21 +40,21 @@ class SlotHistory:
     """The slots of some workers. Times are Unix times in seconds.
 
     Args:
-        reports: Each worker's id, with what it has reported in an interval, in any order. A worker that takes jobs
-            now needs a report with its present slots, whose ``seen_at`` is infinite.
+        updates: Each worker's id, with the sum of its updates in an interval, in any order. A worker that takes jobs
+            now needs an update with its present slots, whose ``seen_at`` is infinite.
     """
 
-    def __init__(self, reports: Iterable[tuple[str, WorkerUsage]]) -> None:
+    def __init__(self, updates: Iterable[tuple[str, WorkerUsage]]) -> None:
         by_worker = defaultdict[str, list[WorkerUsage]](list)
-        for worker_id, report in sorted(reports, key=lambda item: item[1].seen_at):
-            by_worker[worker_id].append(report)
+        for worker_id, update in sorted(updates, key=lambda item: item[1].seen_at):
+            by_worker[worker_id].append(update)
         self._spans: list[Span] = []
         for own in by_worker.values():
             start = own[0].started_at
-            for report in own:
-                if report.seen_at > start:  # The worker's clock may have been set back.
-                    self._spans.append(Span(report.name, report.slots, start, report.seen_at))
-                    start = report.seen_at
+            for update in own:
+                if update.seen_at > start:  # The worker's clock may have been set back.
+                    self._spans.append(Span(update.name, update.slots, start, update.seen_at))
+                    start = update.seen_at
         changes = Counter[float]()
         for span in self._spans:
             changes[span.start] += span.slots
@@ -72,7 +72,7 @@ class SlotHistory:
         """Return the slots of the workers of some queues, from a snapshot and some intervals of those queues."""
         consumers = {worker.id: worker for queue in queues for worker in queue.consumers}
         standby = {worker.id for queue in queues for worker in queue.standby} - consumers.keys()
-        reports = [
+        updates = [
             item for part in intervals for item in part.workers.items() if item[0] not in standby
         ]
         for worker in consumers.values():
@@ -80,8 +80,8 @@ class SlotHistory:
             latest = WorkerUsage(
                 name=worker.name, slots=worker.slots, started_at=worker.started_at, seen_at=seen_at
             )
-            reports.append((worker.id, latest))
-        return cls(reports)
+            updates.append((worker.id, latest))
+        return cls(updates)
 
     @property
     def current(self) -> int:

@@ -154,7 +154,7 @@ MAX_TASK_NAME_BYTES = 200
 MAX_TENANT_NAME_BYTES = MAX_NAME_BYTES
 #: How many bytes of the name an alias has, and how many digits of its digest.
 ALIAS_PART_LENGTH = 24
-#: The most tenants that a usage report, or one interval of a queue's usage, has by name.
+#: The most tenants that a usage update, or one interval of a queue's usage, has by name.
 MAX_USAGE_NAMES = 50
 #: In the hashes in which scripts count, the field with the time of the first count.
 COUNTED_AT_FIELD = f"{ID_SEPARATOR}at"

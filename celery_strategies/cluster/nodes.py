@@ -180,7 +180,7 @@ class Cluster:
 
     def is_primary(self, address: Address) -> bool:
         """Return whether a node that does not answer is still a primary. True if no other node can tell."""
-        self.report_failure(address)
+        self.note_failure(address)
         with suppress(*CLUSTER_ERRORS):
             self.get_shard(0)  # Asks the cluster, unless another thread has just done so.
         return any(shard and shard.primary == address for shard in set(self._topology.shards))
@@ -195,12 +195,12 @@ class Cluster:
         primaries = [self.get_primary(_random_slot()) for _ in range(8)]
         return min(primaries, key=lambda address: address == self._topology.last_failed_node)
 
-    def report_failure(self, address: Address) -> None:
+    def note_failure(self, address: Address) -> None:
         """Note that a node may be down, and may have been replaced."""
         self._topology.is_stale = True
         self._topology.last_failed_node = address
 
-    def report_move(self, slot: int, target: str, sender: Address) -> None:
+    def note_move(self, slot: int, target: str, sender: Address) -> None:
         """Follow a ``MOVED`` reply at once. The next discovery finds the other slots that have moved."""
         self._topology.shards[slot] = Shard(self._resolve(*Address.parse(target), sender))
         self._topology.is_stale = True
@@ -318,7 +318,7 @@ class ClusterConnection(redis.Connection):
         except (RefusedError, ClusterUnreachableError, exceptions.AuthenticationError):
             raise
         except (exceptions.ConnectionError, exceptions.TimeoutError) as error:
-            self.cluster.report_failure(self.address)
+            self.cluster.note_failure(self.address)
             raise RefusedError(f"the primary {self.address} does not answer: {error}") from error
 
     def _connect(self) -> Any:
@@ -327,7 +327,7 @@ class ClusterConnection(redis.Connection):
         try:
             return super()._connect()
         except OSError:
-            self.cluster.report_failure(self.address)
+            self.cluster.note_failure(self.address)
             raise
 
     def send_packed_command(self, command: Any, check_health: bool = True) -> None:
@@ -352,7 +352,7 @@ class ClusterConnection(redis.Connection):
             self.disconnect()
             raise refusal from error
         except (exceptions.ConnectionError, exceptions.TimeoutError):
-            self.cluster.report_failure(self.address)
+            self.cluster.note_failure(self.address)
             raise
 
     def _wait_for_reply(self) -> None:
@@ -373,12 +373,12 @@ class ClusterConnection(redis.Connection):
         """Return the exception for a reply that says that the command has not run, and update the topology."""
         match get_error_code(error), str(error).split():
             case "MOVED", [*_, slot, target]:
-                self.cluster.report_move(int(slot), target, self.address)
+                self.cluster.note_move(int(slot), target, self.address)
                 return RedirectError(f"hash slot {slot} has moved to {target}")
             case "ASK" | "TRYAGAIN", _:
                 return RedirectError(f"a hash slot of {self.address} is being migrated")
             case "CLUSTERDOWN" | "MASTERDOWN" | "READONLY" | "LOADING" | "UNBLOCKED", _:
-                self.cluster.report_failure(self.address)
+                self.cluster.note_failure(self.address)
                 return RefusedError(f"{self.address} is unavailable: {error}")
         return None
 

@@ -1,4 +1,4 @@
-r"""Pass the start and end of each job from the slots to the process that reports usage, without a lock or a pipe.
+r"""Pass the start and end of each job from the slots to the process that sends the usage, without a lock or a pipe.
 
 A running job is described in its slot's row of the slot table. When it ends, the slot appends that description to a
 file. The reader alternates between two files, so that it can empty one while the slots append to the other. It keeps
@@ -118,8 +118,8 @@ class RunLog:
         for (slot, job), run in running.items():
             part = self._measure(slot, job, run, now, now)
             state = self._table.slots[slot]
-            state.reported_until = now - part.age + part.seconds
-            state.reported_job = job
+            state.counted_until = now - part.age + part.seconds
+            state.counted_job = job
             yield part
 
     def _measure(self, slot: int, job: int, run: bytes, until: float, now: float) -> RunPart:
@@ -127,8 +127,8 @@ class RunLog:
         started_at, wait, names = run.split(b" ", 2)
         queue, _, tenant = names.decode(errors="replace").rpartition("\n")
         state = self._table.slots[slot]
-        is_start = state.reported_job != job
-        since = float(started_at) if is_start else state.reported_until
+        is_start = state.counted_job != job
+        since = float(started_at) if is_start else state.counted_until
         known_wait = waited if (waited := float(wait)) >= 0 else None
         seconds = until - since if until > since else 0.0
         return RunPart(queue, tenant or None, seconds, is_start, known_wait, now - since)

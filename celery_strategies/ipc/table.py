@@ -65,7 +65,7 @@ class WorkerState(SharedStruct):
     #: From the last heartbeat: see ``HeartbeatReply``.
     lease_id: int
     epoch: int
-    has_unreported_jobs: bool
+    has_uncounted_jobs: bool
     #: The server of the broker URL's failover list to which the main process has connected.
     server_index: int
     #: Set by the sidecar, and cleared by the main process when it has answered.
@@ -131,10 +131,10 @@ class WorkerState(SharedStruct):
     #: Which file of the run log the slots append to, and how many bytes of the other have been read.
     run_file: int
     run_file_offset: int
-    #: The number of the last call that has reported usage.
-    usage_report_number: int
-    #: The Unix time of the first usage report after the shutdown began, or 0.
-    first_stopping_report_at: float
+    #: The number of the last usage update.
+    usage_update_number: int
+    #: The Unix time of the first usage update after the shutdown began, or 0.
+    first_stopping_update_at: float
 
 
 class SlotState(SharedStruct):
@@ -174,9 +174,9 @@ class SlotState(SharedStruct):
     #: The job that has started and not ended, or 0, and its description. See ``runs.py``.
     running_job: int
     run: LongBytes
-    #: The last job whose usage was reported while it ran, and up to which ``time.monotonic()``.
-    reported_job: int
-    reported_until: float
+    #: The last job whose usage was counted while it ran, and up to which ``time.monotonic()``.
+    counted_job: int
+    counted_until: float
 
 
 WorkerState.define_fields()

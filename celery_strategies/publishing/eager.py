@@ -22,7 +22,7 @@ from kombu.utils.functional import maybe_list
 from celery_strategies.publishing.blocks import HiddenBlocks
 from celery_strategies.publishing.errbacks import PARENT_OPTION
 from celery_strategies.publishing.parents import JobScope, RunningJob
-from celery_strategies.publishing.sender import StrategiesSender, report_unused_block
+from celery_strategies.publishing.sender import StrategiesSender, log_unused_block
 from celery_strategies.publishing.signatures import check_task
 from celery_strategies.publishing.tenant import Headers, get_header_specs
 from celery_strategies.publishing.validation import load_producer_settings
@@ -92,7 +92,7 @@ def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
         settings = load_producer_settings(app.conf)
         current = _current_canvas.get() or _Canvas({})
         if not settings.fair_share:
-            report_unused_block(settings, task.name, options)
+            log_unused_block(settings, task.name, options)
         if not get_header_specs(settings):
             return apply(task, *args, **options)
         options.update(zip(positional, args, strict=False))

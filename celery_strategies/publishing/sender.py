@@ -60,13 +60,13 @@ def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:
     def send_without_settings(producer: Producer, name: str, *args: Any, **options: Any) -> object:
         if is_listed:
             options[SENT_AT_PROPERTY] = round(time.time(), 6)
-        report_unused_block(settings, name, options)
+        log_unused_block(settings, name, options)
         return send(producer, name, *args, **options)
 
     return send_without_settings
 
 
-def report_unused_block(settings: Settings, name: str, options: dict[str, Any]) -> None:
+def log_unused_block(settings: Settings, name: str, options: dict[str, Any]) -> None:
     """Report a ``tenant()`` block, which has no effect without fair share, and mark the job in its *options*."""
     try:
         value, source = get_block_value()
@@ -108,7 +108,7 @@ class StrategiesSender:
             options["headers"][SENT_AT_HEADER] = round(now, 3)
         begin_workflow(name, message, options)
         if not self._settings.fair_share:
-            report_unused_block(self._settings, name, options)
+            log_unused_block(self._settings, name, options)
         if not levels and not (self._may_have_priority(options) and _is_routed(queue, options)):
             return self._send(producer, name, message, **options)
 

@@ -32,7 +32,7 @@ from celery_strategies.errors import FairShareError, truncate_line
 from celery_strategies.publishing.arguments import find_argument
 from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.parents import find_parent
-from celery_strategies.publishing.validation import log_unless_strict, report_unknown_argument
+from celery_strategies.publishing.validation import log_unknown_argument, log_unless_strict
 from celery_strategies.settings import Settings, parse_concurrency, validate_name
 
 Headers: TypeAlias = dict[str, object]
@@ -139,7 +139,7 @@ class OutgoingJob:
             return find_argument(self.app.tasks.get(self.task), name, self.args, self.kwargs)
         except LookupError as reason:
             self.unknown_arguments.add(name)
-            report_unknown_argument(self.app, self.task, name, str(reason))
+            log_unknown_argument(self.app, self.task, name, str(reason))
             return None
 
 

@@ -44,8 +44,8 @@ throttle = ThrottleFilter()
 logger = logging.getLogger(__name__)
 logger.addFilter(throttle)
 
-#: The tasks for which :func:`report_unknown_argument` has logged its warning.
-_reported_tasks: WeakKeyDictionary[Celery, set[str]] = WeakKeyDictionary()
+#: The tasks for which :func:`log_unknown_argument` has logged its warning.
+_logged_tasks: WeakKeyDictionary[Celery, set[str]] = WeakKeyDictionary()
 
 
 def log_unless_strict(settings: Settings, omitted: str, error: Exception) -> None:
@@ -56,15 +56,15 @@ def log_unless_strict(settings: Settings, omitted: str, error: Exception) -> Non
     logger.error("Publishing a job without its %s: %s", omitted, error)
 
 
-def report_unknown_argument(app: Celery, task: str, name: str, reason: str) -> None:
+def log_unknown_argument(app: Celery, task: str, name: str, reason: str) -> None:
     """Warn, once for each task, that a resolver cannot find an argument. If strict, raise FairShareError."""
-    reported = _reported_tasks.setdefault(app, set())
-    if task in reported:
+    logged = _logged_tasks.setdefault(app, set())
+    if task in logged:
         return
     message = f"cannot tell which argument of task {task} is {name}, because {reason}"
     if read_settings(app.conf)[0].strict:
         raise FairShareError(message) from None
-    reported.add(task)
+    logged.add(task)
     logger.warning("Jobs may lack their tenant or group: %s", message)
 
 

@@ -10,7 +10,7 @@ from kombu import Connection
 from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.ipc.credentials import CredentialRelay
-from celery_strategies.ipc.reports import ReportWriter
+from celery_strategies.ipc.notices import NoticeWriter
 from celery_strategies.ipc.shared import SharedState, WorkerConfig
 
 
@@ -38,11 +38,11 @@ class SidecarConfig:
 class SidecarContext(SharedState):
     """The sidecar's handles on the worker's shared state, and its store."""
 
-    def __init__(self, config: SidecarConfig, reports: ReportWriter) -> None:
+    def __init__(self, config: SidecarConfig, notices: NoticeWriter) -> None:
         """Attach to the worker's inherited files, and create a store that connects on first use."""
         super().__init__(config.worker)
         self.max_deliveries = config.max_deliveries
-        self.reports = reports
+        self.notices = notices
         get_credentials = None
         if config.credentials_fd is not None:
             relay = CredentialRelay(self.table.worker, config.credentials_fd)

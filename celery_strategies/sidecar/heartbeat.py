@@ -76,8 +76,8 @@ class Heartbeat:
         self.next_run = 0.0
         self._sent_at = 0.0
         self._is_first = True
-        self._reported_stopping = False
-        self._reported_locks: LockState | None = None
+        self._sent_stopping = False
+        self._sent_locks: LockState | None = None
         self._fetch_count = 0
         self._problems_logged_at: dict[str, float] = {}
 
@@ -89,7 +89,7 @@ class Heartbeat:
         worker = self._context.table.worker
         if worker.has_failed_call:
             self.next_run = min(self.next_run, self._sent_at + MIN_HEARTBEAT_INTERVAL)
-        return now >= self.next_run or worker.stopping != self._reported_stopping
+        return now >= self.next_run or worker.stopping != self._sent_stopping
 
     def on_connect(self) -> None:
         """Make a heartbeat due at once."""
@@ -100,14 +100,14 @@ class Heartbeat:
         """Send a heartbeat and return the reply, or None while the main process is suspended.
 
         Plans the next heartbeat in either case. Renews the locks only if a slot can fetch. On the reply,
-        reports a changed lock state, and logs problems.
+        passes on a changed lock state, and logs problems.
         """
         context = self._context
         table = self._context.table
         self._sent_at = now
         self.next_run = now + MIN_HEARTBEAT_INTERVAL
         table.worker.has_failed_call = False
-        self._reported_stopping = table.worker.stopping
+        self._sent_stopping = table.worker.stopping
         if get_process_state(context.info.pid) == "T":
             return None
         fetch_count = table.count_fetches()
@@ -134,10 +134,10 @@ class Heartbeat:
             self.next_run = now + (spread if self._is_first else reply.interval)
             self._is_first = False
         table.worker.next_heartbeat_at = self.next_run
-        if reply.locks != self._reported_locks:
-            self._reported_locks = reply.locks
-            context.reports.send(reply.locks)
-            context.dormancy.note_activity()  # The main process must read that report.
+        if reply.locks != self._sent_locks:
+            self._sent_locks = reply.locks
+            context.notices.send(reply.locks)
+            context.dormancy.note_activity()  # The main process must read that notice.
         self._log_problems(reply.problems, now)
         return reply
 

@@ -22,7 +22,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.sentinel import watch_sentinels
 from celery_strategies.ipc.control_log import AddQueue, ControlCommand, RemoveQueue
-from celery_strategies.ipc.reports import LogReport, ReportWriter
+from celery_strategies.ipc.notices import LogNotice, NoticeWriter
 from celery_strategies.sidecar.context import SidecarContext
 from celery_strategies.sidecar.evictions import EvictionMonitor
 from celery_strategies.sidecar.health import answer_probes
@@ -148,7 +148,7 @@ class Sidecar:
             self._promote(now)
         self._classify()
         self._advance_operation()
-        self.context.reports.flush()
+        self.context.notices.flush()
 
     def _start_periodic_work(self, now: float, reply: HeartbeatReply) -> None:
         """Start the work whose interval has passed."""
@@ -245,11 +245,11 @@ class Sidecar:
             return
         work = context.store.find_pending_work(queues, context.tenant_queues)
         self._has_jobs = work.has_jobs
-        if work.has_unreported_jobs:
-            self._worker.has_unreported_jobs = True
+        if work.has_uncounted_jobs:
+            self._worker.has_uncounted_jobs = True
         # A marker may be lost, and none is set when a lock expires.
         can_wake = context.table.has_idle_slot() and not context.slot_wakeup.is_pending()
-        if can_wake and (work.has_jobs or work.has_unreported_jobs):
+        if can_wake and (work.has_jobs or work.has_uncounted_jobs):
             context.slot_wakeup.notify()
         if work.has_timers:
             self._worker.needs_promotion = True  # The worker that scheduled a job may be gone.
@@ -286,22 +286,22 @@ class Sidecar:
             self._worker.demoted_at = time.monotonic()
         self.waker.disconnect()
         context.store.close()
-        # Only the worker's end shortens the delay. The report of each woken slot would cause another attempt.
+        # Only the worker's end shortens the delay. The answer of each woken slot would cause another attempt.
         retry_at = time.monotonic() + RECONNECT_DELAY
         while self._is_worker_running() and (delay := retry_at - time.monotonic()) > 0:
             context.sidecar_wakeup.wait(delay)
 
 
-class ReportHandler(logging.Handler):
+class NoticeHandler(logging.Handler):
     """Forward log records to the main process, which has the user's logging configuration."""
 
-    def __init__(self, reports: ReportWriter) -> None:
+    def __init__(self, notices: NoticeWriter) -> None:
         super().__init__()
-        self._reports = reports
+        self._notices = notices
 
     def emit(self, record: logging.LogRecord) -> None:
         """Send the record's level and formatted message."""
-        self._reports.send(LogReport(record.levelno, self.format(record)))
+        self._notices.send(LogNotice(record.levelno, self.format(record)))
 
 
 def main() -> None:
@@ -309,10 +309,10 @@ def main() -> None:
     # Process managers signal all processes of a worker. The lease must be renewed until the last job has finished.
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP):
         signal.signal(signum, signal.SIG_IGN)
-    config, report_fd = pickle.load(sys.stdin.buffer)
-    reports = ReportWriter(report_fd)
-    logging.getLogger("celery_strategies").addHandler(ReportHandler(reports))
-    context = SidecarContext(config, reports)
+    config, notice_fd = pickle.load(sys.stdin.buffer)
+    notices = NoticeWriter(notice_fd)
+    logging.getLogger("celery_strategies").addHandler(NoticeHandler(notices))
+    context = SidecarContext(config, notices)
     if config.health_fd is not None:
         answer_probes(context, config.health_fd)
     if config.sentinel_pause:

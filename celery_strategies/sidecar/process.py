@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from celery_strategies.broker.models import LockState
-from celery_strategies.ipc.reports import LogReport, ReportReader
+from celery_strategies.ipc.notices import LogNotice, NoticeReader
 from celery_strategies.ipc.table import WorkerState
 from celery_strategies.sidecar.context import SidecarConfig
 
@@ -41,12 +41,12 @@ class SidecarProcess:
         self._start()
 
     def supervise(self) -> None:
-        """Handle the sidecar's reports, resume the process if it was suspended, and restart it if it has exited."""
+        """Handle the sidecar's notices, resume the process if it was suspended, and restart it if it has exited."""
         if not self._lock.acquire(blocking=False):
             return  # Another thread is supervising.
         try:
             if not self._stopped:
-                self._handle_reports()
+                self._handle_notices()
                 if self._process.poll() is None:
                     self._process.send_signal(signal.SIGCONT)
                 else:
@@ -68,10 +68,10 @@ class SidecarProcess:
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
-        self._reports.close()
+        self._notices.close()
 
     def _start(self) -> None:
-        """Start the process with a new report pipe, and send it its configuration."""
+        """Start the process with a new notice pipe, and send it its configuration."""
         self._started_at = time.monotonic()
         read_fd, write_fd = os.pipe()
         try:
@@ -88,7 +88,7 @@ class SidecarProcess:
             raise
         finally:
             os.close(write_fd)
-        self._reports = ReportReader(read_fd)
+        self._notices = NoticeReader(read_fd)
         assert self._process.stdin is not None
         # If the process has already been killed, supervise() restarts it.
         with suppress(BrokenPipeError), self._process.stdin as stdin:
@@ -99,18 +99,18 @@ class SidecarProcess:
         logger.warning(
             "The sidecar process exited with %s. Restarting it", self._process.returncode
         )
-        old_reports = self._reports
+        old_notices = self._notices
         try:
             self._start()
         except OSError as error:
             logger.error("Cannot start the sidecar process: %s. Retrying", error)
         else:
-            old_reports.close()
+            old_notices.close()
 
-    def _handle_reports(self) -> None:
+    def _handle_notices(self) -> None:
         """Log the sidecar's log lines, and pass lock states to ``on_lock_state``."""
-        for report in self._reports.receive():
-            if isinstance(report, LogReport):
-                logger.log(report.level, "%s", report.message)
+        for notice in self._notices.receive():
+            if isinstance(notice, LogNotice):
+                logger.log(notice.level, "%s", notice.message)
             elif self.on_lock_state is not None:
-                self.on_lock_state(report)
+                self.on_lock_state(notice)

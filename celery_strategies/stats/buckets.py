@@ -1,4 +1,4 @@
-"""Add reports to a queue's buckets and totals, in bounded memory. This module does no I/O.
+"""Add updates to a queue's buckets and totals, in bounded memory. This module does no I/O.
 
 A *bucket* has the usage of one interval, and the totals have that of all time. Each is stored as compressed JSON.
 
@@ -84,53 +84,53 @@ class Bucket:
     #: By id. The totals have no workers, since each deploy would add new ones.
     workers: dict[str, WorkerUsage] = field(default_factory=dict)
 
-    def add(self, report: UsageByTenant) -> None:
-        """Count a report."""
-        self._add_scores(report)
-        self._choose_tenants(report)
-        for name, usage in report.tenants.items():
+    def add(self, update: UsageByTenant) -> None:
+        """Count an update."""
+        self._add_scores(update)
+        self._choose_tenants(update)
+        for name, usage in update.tenants.items():
             self.tenants.get(name or "", self.others).add(usage)
-        self.others.add(report.others)
-        for task, stats in report.tasks.items():
+        self.others.add(update.others)
+        for task, stats in update.tasks.items():
             self.tasks.setdefault(task, Stats()).add(stats)
 
-    def add_part(self, report: UsageByTenant, start: float, end: float) -> None:
-        """Count the slot-seconds of a report that fall between two times, and the rest if the report ends there.
+    def add_part(self, update: UsageByTenant, start: float, end: float) -> None:
+        """Count the slot-seconds of an update that fall between two times, and the rest if the update ends there.
 
-        A report that an outage of Redis has delayed would otherwise show more slots in one bucket than exist.
+        An update that an outage of Redis has delayed would otherwise show more slots in one bucket than exist.
         """
-        if report.end < start or end <= report.start:
+        if update.end < start or end <= update.start:
             return
-        seconds = min(end, report.end) - max(start, report.start)
-        fraction = seconds / (report.end - report.start) if report.end > report.start else 1
-        is_last = report.end < end
+        seconds = min(end, update.end) - max(start, update.start)
+        fraction = seconds / (update.end - update.start) if update.end > update.start else 1
+        is_last = update.end < end
 
         def take(usage: Usage) -> Usage:
             part = copy(usage) if is_last else Usage()
             part.slot_seconds = fraction * usage.slot_seconds
             return part
 
-        tenants = {name: take(usage) for name, usage in report.tenants.items()}
-        self.add(UsageByTenant(0, 0, tenants, take(report.others), report.tasks if is_last else {}))
+        tenants = {name: take(usage) for name, usage in update.tenants.items()}
+        self.add(UsageByTenant(0, 0, tenants, take(update.others), update.tasks if is_last else {}))
         if not is_last:
             return
-        for worker_id, worker in report.workers.items():
+        for worker_id, worker in update.workers.items():
             self.workers.setdefault(worker_id, WorkerUsage()).add(worker)
-        if report.backlog is not None:
-            self.backlog = report.backlog
-            self.peak_backlog = max(self.peak_backlog, report.backlog)
+        if update.backlog is not None:
+            self.backlog = update.backlog
+            self.peak_backlog = max(self.peak_backlog, update.backlog)
 
-    def _add_scores(self, report: UsageByTenant) -> None:
-        """Add a report to the scores. If too many result, all are reduced by the highest that is dropped."""
-        # A bucket that has ended has no scores, but may still get a late report.
+    def _add_scores(self, update: UsageByTenant) -> None:
+        """Add an update to the scores. If too many result, all are reduced by the highest that is dropped."""
+        # A bucket that has ended has no scores, but may still get a late update.
         scores = self.scores or {name: tenant.slot_seconds for name, tenant in self.tenants.items()}
-        for name, usage in report.tenants.items():
+        for name, usage in update.tenants.items():
             scores[name or ""] = scores.get(name or "", 0) + usage.slot_seconds
         ranked = sorted(scores.items(), key=lambda item: -item[1])
         dropped = ranked[MAX_USAGE_NAMES][1] if len(ranked) > MAX_USAGE_NAMES else 0
         self.scores = {name: round(score - dropped, 6) for name, score in ranked[:MAX_USAGE_NAMES]}
 
-    def _choose_tenants(self, report: UsageByTenant) -> None:
+    def _choose_tenants(self, update: UsageByTenant) -> None:
         """Name the tenants that have a score, and move the rest to ``others``."""
         named = {name: self.tenants.pop(name, Usage()) for name in self.scores}
         self.others = Usage.add_up([self.others, *self.tenants.values()])
@@ -181,30 +181,30 @@ class Bucket:
 
 @dataclass
 class Totals(Bucket):
-    """A queue's usage since its first report. No figure decreases: see ``UsageCounters``."""
+    """A queue's usage since its first update. No figure decreases: see ``UsageCounters``."""
 
     total: Usage = field(default_factory=Usage)
     #: The slot-seconds of all tenants. Like the scores, they have decayed until ``updated_at``.
     recent_total: float = 0
     updated_at: float = 0
-    #: When the first report began. None before that.
+    #: When the first update began. None before that.
     created_at: float | None = None
 
-    def add(self, report: UsageByTenant) -> None:
-        """Count a report."""
-        if self.created_at is None or report.start < self.created_at:
-            self.created_at = report.start
-        decay = 0.5 ** (max(0, report.end - self.updated_at) / HALF_LIFE)
+    def add(self, update: UsageByTenant) -> None:
+        """Count an update."""
+        if self.created_at is None or update.start < self.created_at:
+            self.created_at = update.start
+        decay = 0.5 ** (max(0, update.end - self.updated_at) / HALF_LIFE)
         self.scores = {name: decay * score for name, score in self.scores.items()}
-        self.recent_total = decay * self.recent_total + report.total.slot_seconds
-        self.updated_at = max(self.updated_at, report.end)
-        self.total.add(report.total)
-        super().add(report)
+        self.recent_total = decay * self.recent_total + update.total.slot_seconds
+        self.updated_at = max(self.updated_at, update.end)
+        self.total.add(update.total)
+        super().add(update)
 
-    def _choose_tenants(self, report: UsageByTenant) -> None:
-        """Name each tenant of a report if there is room, or if it is much heavier than the lightest named one."""
+    def _choose_tenants(self, update: UsageByTenant) -> None:
+        """Name each tenant of an update if there is room, or if it is much heavier than the lightest named one."""
         threshold = max(MIN_SHARE * self.recent_total, MIN_SLOT_SECONDS)
-        for name in (tenant or "" for tenant in report.tenants):
+        for name in (tenant or "" for tenant in update.tenants):
             if name not in self.tenants and len(self.tenants) >= MAX_COUNTED_TENANTS:
                 lightest = min(self.tenants, key=lambda tenant: self.scores.get(tenant, 0))
                 if self.scores.get(name, 0) < max(

@@ -5,5 +5,5 @@ TEMPLATES = {
     "usage_bucket": "{<queue>}:usage:<bucket>",
     "usage_log": "{<queue>}:usage_log",
     "usage_queues": "usage_queues",
-    "usage_report_number": "usage_report_number:<id>",
+    "usage_update_number": "usage_update_number:<id>",
 }

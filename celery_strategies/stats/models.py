@@ -183,7 +183,7 @@ class WorkerUsage(Stats):
         name: Its node name.
         slots: The number of its slots at ``seen_at``.
         started_at: When it has started, as Unix time on its own clock.
-        seen_at: The time of its latest report, or of the first one after it began to shut down.
+        seen_at: The time of its latest update, or of the first one after it began to shut down.
     """
 
     GAUGES = ("name", "slots", "started_at", "seen_at")
@@ -196,7 +196,7 @@ class WorkerUsage(Stats):
     seen_at: float = 0
 
     def add(self, other: WorkerUsage) -> None:
-        """Add the figures of another report, and keep the description from the later of the two."""
+        """Add the figures of another update, and keep the description from the later of the two."""
         super().add(other)
         if other.seen_at >= self.seen_at:
             for name in self.GAUGES:
@@ -270,11 +270,11 @@ class UsageByTenant:
     others: Usage = field(default_factory=Usage)
     #: How the jobs have ended. The task of a job that no worker could run is an empty string.
     tasks: dict[str, Stats] = field(default_factory=dict)
-    #: The number of waiting, throttled and paused jobs at the last report, and the most at any. Only single intervals
-    #: have these. None if no worker has reported, because the queue was idle or had no worker.
+    #: The number of waiting, throttled and paused jobs at the last update, and the most at any. Only single intervals
+    #: have these. None if no worker has sent an update, because the queue was idle or had no worker.
     backlog: int | None = None
     peak_backlog: int = 0
-    #: The workers that have sent a report, by id.
+    #: The workers that have sent an update, by id.
     workers: dict[str, WorkerUsage] = field(default_factory=dict)
 
     @classmethod
@@ -357,7 +357,7 @@ class UsageCounters:
 
 
 def fill_backlogs(intervals: Iterable[UsageByTenant]) -> Iterator[UsageByTenant]:
-    """Yield a queue's intervals. One without a report gets the backlog of the one before it."""
+    """Yield a queue's intervals. One without an update gets the backlog of the one before it."""
     backlog = 0
     for interval in intervals:
         if interval.backlog is None:

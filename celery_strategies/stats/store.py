@@ -1,7 +1,7 @@
 """Read and write the statistics in Redis.
 
-A worker appends its report to the queue's *log*, together with the scripts' latest counts. That writes only what has
-changed. Now and then, a worker *compacts* the log: it adds the reports to the queue's totals and buckets, and writes
+A worker appends its update to the queue's *log*, together with the scripts' latest counts. That writes only what has
+changed. Now and then, a worker *compacts* the log: it adds the updates to the queue's totals and buckets, and writes
 those back unless another worker has done so meanwhile. Until then, a reader adds the log and the counts by itself.
 """
 
@@ -44,13 +44,13 @@ def get_usage(
 ) -> tuple[UsageCounters, list[UsageByTenant]]:
     """Read a queue's counters, and the intervals that overlap the last *period* seconds, oldest first.
 
-    No interval begins before the queue's first report, or ends after *now*.
+    No interval begins before the queue's first update, or ends after *now*.
     """
     resolution = Resolution.select(period)
     key = _get_key(store, "usage", queue)
     log_key = _get_key(store, "usage_log", queue)
     starts = resolution.list_starts(now - period, now)
-    # A report between these reads would make a counter jump and go back. The last reads detect that. A transaction or
+    # An update between these reads would make a counter jump and go back. The last reads detect that. A transaction or
     # a script would be simpler, but a full Redis refuses the first, and a user who may only read the second.
     commands: list[Command] = [
         ("HMGET", key, "version", "totals"),
@@ -69,10 +69,10 @@ def get_usage(
 
     totals = _decode(queue, Totals.decode, encoded)
     counted = _decode(queue, _parse_counts, counts)
-    reports = _parse_log(queue, log)
-    for report in reports:
-        totals.add(report)
-    # Not with the latest failures: a report may yet name their tenant, and this counter would then decrease.
+    updates = _parse_log(queue, log)
+    for update in updates:
+        totals.add(update)
+    # Not with the latest failures: an update may yet name their tenant, and this counter would then decrease.
     others = Usage.add_up([totals.others])
     if counted.end:
         totals.add(counted)
@@ -81,15 +81,15 @@ def get_usage(
     for start, value in zip(starts, values, strict=True):
         if (end := start + resolution.interval) > recorded_since:
             bucket = _decode(queue, Bucket.decode, value)
-            for report in (*reports, counted):
-                bucket.add_part(report, start, end)
+            for update in (*updates, counted):
+                bucket.add_part(update, start, end)
             intervals.append(bucket.get_usage(max(start, recorded_since), min(now, end)))
     tenants = totals.get_usage(0, 0).tenants
     return UsageCounters(totals.total, tenants, others, totals.tasks), intervals
 
 
 def find_unsettled_queues(store: Store, queues: Sequence[str]) -> list[str]:
-    """Return those of some queues that have counts which no report has taken, or a log to compact."""
+    """Return those of some queues that have counts which no update has taken, or a log to compact."""
     commands: list[Command] = [
         ("EXISTS", *store.keys.stats(queue), _get_key(store, "usage_log", queue))
         for queue in queues
@@ -105,31 +105,31 @@ def find_backlogs(store: Store, queues: Sequence[str]) -> set[str]:
     )
 
 
-def send_report(
-    store: Store, worker_id: str, number: int, queue: str, report: UsageByTenant
+def send_update(
+    store: Store, worker_id: str, number: int, queue: str, update: UsageByTenant
 ) -> tuple[bool, int]:
-    """Add a worker's report, which ends now, and the scripts' counts to a queue's log.
+    """Add a worker's update, which ends now, and the scripts' counts to a queue's log.
 
-    Redis ignores a report unless its *number* is higher than the worker's last.
+    Redis ignores an update unless its *number* is higher than the worker's last.
 
     Returns:
         Whether it is time for :func:`compact_log`, and the number of jobs in the queue's backlog.
     """
     fields = {
-        "seconds": report.seconds,
-        "tenants": {name or "": usage for name, usage in report.tenants.items()},
-        "others": report.others,
-        "tasks": report.tasks,
-        "workers": report.workers,
+        "seconds": update.seconds,
+        "tenants": {name or "": usage for name, usage in update.tenants.items()},
+        "others": update.others,
+        "tasks": update.tasks,
+        "workers": update.workers,
     }
     fields = {name: value for name, value in fields.items() if value not in ({}, Usage())}
     encoded = json.dumps(fields, separators=(",", ":"), default=lambda figures: figures.dump())
-    is_log_due, backlog = store.run_script("add_report", queue, worker_id, number, encoded)
+    is_log_due, backlog = store.run_script("add_update", queue, worker_id, number, encoded)
     return bool(is_log_due), backlog
 
 
 def compact_log(store: Store, queue: str) -> Iterator[None]:
-    """Move the reports in a queue's log to its totals and buckets, unless another worker does so first.
+    """Move the updates in a queue's log to its totals and buckets, unless another worker does so first.
 
     The work can take 50 ms, for which a wakeup must not wait, so this yields after each bucket.
     """
@@ -138,10 +138,10 @@ def compact_log(store: Store, queue: str) -> Iterator[None]:
         return
     now = now_ms / 1000
     totals = _decode(queue, Totals.decode, encoded)
-    reports = _parse_log(queue, log)
+    updates = _parse_log(queue, log)
     # The buckets of the last compaction are written too, so that they shrink if they have ended.
     periods = [(totals.updated_at, totals.updated_at), (now, now)]
-    periods += ((report.start, report.end) for report in reports)
+    periods += ((update.start, update.end) for update in updates)
     changed = [
         (resolution, start)
         for resolution in RESOLUTIONS
@@ -154,8 +154,8 @@ def compact_log(store: Store, queue: str) -> Iterator[None]:
     for (resolution, start), value in zip(changed, values, strict=True):
         bucket = _decode(queue, Bucket.decode, value)
         end = start + resolution.interval
-        for report in reports:
-            bucket.add_part(report, start, end)
+        for update in updates:
+            bucket.add_part(update, start, end)
         if end <= now:
             fitting = _count_fitting_tenants(store) if len(bucket.tenants) > 1 else 1
             bucket.shrink(min(resolution.tenants, fitting))
@@ -165,8 +165,8 @@ def compact_log(store: Store, queue: str) -> Iterator[None]:
         ttl = math.ceil(end + resolution.retention - now)
         buckets += f"{resolution.interval}:{start}", ttl, bucket.encode()
         yield
-    for report in reports:
-        totals.add(report)
+    for update in updates:
+        totals.add(update)
     store.run_script("write_usage", queue, version, len(log), totals.encode(), *buckets)
 
 
@@ -182,19 +182,19 @@ def _count_fitting_tenants(store: Store) -> int:
 
 
 def _parse_log(queue: str, log: bytes | None) -> list[UsageByTenant]:
-    """Return the reports in a queue's log, oldest first."""
+    """Return the updates in a queue's log, oldest first."""
     lines = (log or b"").splitlines()
     return [
-        report for line in lines for report in _decode(queue, partial(_parse_line, queue), line)
+        update for line in lines for update in _decode(queue, partial(_parse_line, queue), line)
     ]
 
 
 def _parse_line(queue: str, line: bytes | None) -> list[UsageByTenant]:
-    """Return the scripts' counts, if there are any, and the worker's report in a line of ``add_report.lua``."""
+    """Return the scripts' counts, if there are any, and the worker's update in a line of ``add_update.lua``."""
     if line is None:
         return []
     end_ms, fields, hashes, *rest = json.loads(line.decode(errors="replace"))
-    report = UsageByTenant(
+    update = UsageByTenant(
         start=end_ms / 1000 - fields["seconds"],
         end=end_ms / 1000,
         tenants={
@@ -206,11 +206,11 @@ def _parse_line(queue: str, line: bytes | None) -> list[UsageByTenant]:
         workers={key: WorkerUsage.load(each) for key, each in fields.get("workers", {}).items()},
     )
     counted = _decode(queue, _parse_counts, [[word.encode() for word in flat] for flat in hashes])
-    return [counted, report] if counted.end else [report]
+    return [counted, update] if counted.end else [update]
 
 
 def _parse_counts(hashes: list[list[bytes]] | None) -> UsageByTenant:
-    """Return a report with what the scripts have counted in the two hashes of ``_stats.lua``."""
+    """Return an update with what the scripts have counted in the two hashes of ``_stats.lua``."""
     outcomes, failures = (
         {key.decode(errors="replace"): int(n) for key, n in zip(flat[::2], flat[1::2], strict=True)}
         for flat in hashes or ([], [])

@@ -22,7 +22,7 @@ PERIODS = dict(zip(("10 min", "2 h", "24 h"), RESOLUTIONS, strict=True))
 MAX_AREAS = 5
 #: How many colours the style sheet has for tenants.
 COLORS = 10
-#: Workers report up to five seconds late, so a shorter interval would be drawn too low. It joins its neighbour.
+#: Workers' updates are up to five seconds late, so a shorter interval would be drawn too low. It joins its neighbour.
 MIN_STEP_SECONDS = 15
 #: A legend shows the value of the whole range, in the same form as the figures beside the chart.
 FORMATS: dict[str, Callable[[float | None], str]] = {

@@ -33,7 +33,7 @@ def get_topic(channel: Any) -> str:
 
 
 class Recorder:
-    """Report jobs from the worker's main process, so that its children need no connection."""
+    """Record jobs from the worker's main process, so that its children need no connection."""
 
     def __init__(self, app: Celery, settings: Settings) -> None:
         self._app = app
@@ -41,13 +41,13 @@ class Recorder:
         self._silent_until = 0.0
 
     def watch(self, request: Any, **_: object) -> None:
-        """Report a job when its task has returned or raised. This is a receiver of ``task_received``."""
+        """Record a job when its task has returned or raised. This is a receiver of ``task_received``."""
         received_at = time.time()
 
         def on_success(*args: Any, **kwargs: Any) -> object:
             del request.on_success
             if time.monotonic() >= self._silent_until:
-                self._report(request, received_at)
+                self._record(request, received_at)
             return request.on_success(*args, **kwargs)
 
         # Only Kombu's Redis channel has a pool. The requests of celery-batches have no message.
@@ -59,7 +59,7 @@ class Recorder:
         ):
             request.on_success = on_success
 
-    def _report(self, request: Any, received_at: float) -> None:
+    def _record(self, request: Any, received_at: float) -> None:
         """Publish the ``COLUMNS`` of a job."""
         message = request.message
         started_at = request.time_start or time.time()

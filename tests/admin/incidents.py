@@ -31,7 +31,7 @@ from celery_strategies.stats.models import (
     WorkerUsage,
     add_up_by_name,
 )
-from celery_strategies.stats.reporter import REPORT_INTERVAL
+from celery_strategies.stats.updater import UPDATE_INTERVAL
 
 #: The Unix time at which the first workers start, apart from a random offset.
 EPOCH = 1_800_000_000
@@ -77,7 +77,7 @@ class Worker:
     started_at: float
     stopped_at: float = math.inf
     runs: list[Attempt] = field(default_factory=list)
-    #: What it has not reported yet, by queue.
+    #: What it has not sent yet, by queue.
     tenants: defaultdict = field(default_factory=lambda: defaultdict(lambda: defaultdict(Usage)))
     own: defaultdict = field(default_factory=lambda: defaultdict(WorkerUsage))
 
@@ -87,7 +87,7 @@ class Attempt:
     job: Job
     worker: Worker
     started_at: float
-    reported_until: float
+    counted_until: float
     error: str | None
 
 
@@ -167,7 +167,7 @@ class Fleet:
     def start_worker(self, name: str, slots: int, slowness: float = 1) -> Worker:
         worker = Worker(f"id{next(self._numbers)}", name, slots, slowness, self.now)
         self.workers.append(worker)
-        self.call_in(self.random.uniform(0, REPORT_INTERVAL), self._report, worker)
+        self.call_in(self.random.uniform(0, UPDATE_INTERVAL), self._update, worker)
         return worker
 
     def stop_worker(self, worker: Worker) -> None:
@@ -245,8 +245,8 @@ class Fleet:
 
     def _add_slot_time(self, attempt: Attempt) -> None:
         queue = attempt.job.task.queue
-        seconds = self.now - attempt.reported_until
-        attempt.reported_until = self.now
+        seconds = self.now - attempt.counted_until
+        attempt.counted_until = self.now
         attempt.worker.tenants[queue][attempt.job.tenant].slot_seconds += seconds
         attempt.worker.own[queue].slot_seconds += seconds
 
@@ -255,7 +255,7 @@ class Fleet:
             int(self.now // RESOLUTIONS[0].interval), UsageByTenant()
         )
 
-    def _report(self, worker: Worker) -> None:
+    def _update(self, worker: Worker) -> None:
         for attempt in worker.runs:
             self._add_slot_time(attempt)
         backlogs = Counter[str]()
@@ -274,7 +274,7 @@ class Fleet:
                 interval, backlog=backlogs[queue]
             )
         if worker.runs or worker.stopped_at == math.inf:
-            self.call_in(REPORT_INTERVAL, self._report, worker)
+            self.call_in(UPDATE_INTERVAL, self._update, worker)
 
     def _describe(self, worker: Worker, seen_at: float) -> dict:
         return {
@@ -322,14 +322,14 @@ class Fleet:
             }
             for resolution in RESOLUTIONS
         ]
-        reports = [
+        updates = [
             item
             for history in histories
             for intervals in history.values()
             for interval in intervals
             for item in interval.workers.items()
         ]
-        reports += (
+        updates += (
             (worker.id, WorkerUsage(**self._describe(worker, math.inf)))
             for worker in self.live_workers
         )
@@ -350,7 +350,7 @@ class Fleet:
                 for worker in self.live_workers
                 for run in worker.runs
             ],
-            slots=SlotHistory(reports),
+            slots=SlotHistory(updates),
             histories=histories,
         )
 

@@ -29,7 +29,7 @@ from celery_strategies.broker.models.ids import Target
 from celery_strategies.cli import strategies
 from celery_strategies.settings import LimitRule
 from celery_strategies.stats.models import Usage, UsageByTenant
-from tests.support.usage import report_usage
+from tests.support.usage import send_usage
 
 TENANTS = QueueOptions(tenant_header="fair_key", weight_header="fair_weight")
 
@@ -245,7 +245,7 @@ def test_only_the_wait_since_a_tenants_own_job_has_ended_counts(
     fleet.enqueue("bolt")
     fleet.clock.advance(60)
     used = {"bolt": Usage(59 if has_used_its_limit else 1)}
-    report_usage(store, "web1", 1, "jobs", UsageByTenant(0, 60, used))
+    send_usage(store, "web1", 1, "jobs", UsageByTenant(0, 60, used))
     assert fleet.worker.fetch(3, ack=fleet.running[3]).tenant == "coil"
     waits = [[each.waiters[0].seconds for each in fleet.find(after)] for after in (1, 4)]
     assert waits == ([[], [5]] if has_used_its_limit else [[61], [65]])
@@ -260,7 +260,7 @@ def test_a_tenant_that_is_far_from_its_limit_is_crowded_out_while_one_slot_turns
     fleet.enqueue("coil")
     fleet.enqueue("bolt")
     fleet.clock.advance(60)
-    report_usage(store, "web1", 1, "jobs", UsageByTenant(0, 0, {"bolt": Usage(60)}))
+    send_usage(store, "web1", 1, "jobs", UsageByTenant(0, 0, {"bolt": Usage(60)}))
     assert fleet.worker.fetch(3, ack=fleet.running[3]).tenant == "coil"
     assert fleet.find(after=1)[0].waiters[0].seconds == 61
 

@@ -15,7 +15,7 @@ from celery.backends.rpc import RPCBackend
 
 from celery_strategies import Client, JobState
 from celery_strategies.admin.jobs import custom_states
-from celery_strategies.admin.jobs.custom_states import Report, parse_report
+from celery_strategies.admin.jobs.custom_states import Report, parse_stored_state
 from celery_strategies.upstream import app as upstream
 from tests.support.client import Progress, get_progress
 from tests.support.progress import set_checkpoint
@@ -72,7 +72,9 @@ def read(jobs):
     ],
 )
 def test_the_common_shapes_of_progress_are_understood(meta, progress):
-    assert parse_report({"status": "PROGRESS", "result": meta}) == Report("PROGRESS", progress)
+    assert parse_stored_state({"status": "PROGRESS", "result": meta}) == Report(
+        "PROGRESS", progress
+    )
 
 
 @pytest.mark.parametrize(
@@ -87,7 +89,7 @@ def test_the_common_shapes_of_progress_are_understood(meta, progress):
     ids=lambda value: str(value)[:8],
 )
 def test_only_custom_states_are_named_and_a_result_is_no_progress(state, report):
-    assert parse_report({"status": state, "result": {"percent": 50}}) == report
+    assert parse_stored_state({"status": state, "result": {"percent": 50}}) == report
 
 
 @pytest.mark.usefixtures("jobs")

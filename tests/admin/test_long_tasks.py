@@ -12,7 +12,7 @@ from celery_strategies.admin.checks.doctor import run_checks
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.settings import LimitRule, read_settings
 from celery_strategies.stats.models import Stats, Usage, UsageByTenant
-from tests.support.usage import report_usage
+from tests.support.usage import send_usage
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -36,7 +36,7 @@ def record(store, clock, fake_worker):
                 usage.add_start(jobs["wait"])
                 stats[name].run_times.observe(jobs["run_time"])
         report = UsageByTenant(clock.time() - 1, clock.time(), {None: usage}, tasks=stats)
-        report_usage(store, "web1", next(numbers), "jobs", report)
+        send_usage(store, "web1", next(numbers), "jobs", report)
 
     return record
 

@@ -184,7 +184,7 @@ class RandomRun(LongJobSimulation):
             self.pause_or_resume_everywhere: 2,
             self.change_options: 2,
             self.report_failure: 2,
-            self.report_usage: 4,
+            self.send_usage: 4,
             self.retry_failed_job: 1,
             self.lose_running_counts: 2,
             self.set_weight: 1,
@@ -464,7 +464,7 @@ class RandomRun(LongJobSimulation):
         self.store.confirm_report(cancelled)
         del self.unreported[name]
 
-    def report_usage(self) -> None:
+    def send_usage(self) -> None:
         """Send a report, which may be repeated, also much later. Another is often halfway until the next time."""
         if self.chance(0.7):
             self.usage.end_compactions()

@@ -10,7 +10,7 @@ from functools import partial
 from celery_strategies.broker.store import Store
 from celery_strategies.stats.models import Usage, UsageByTenant
 from celery_strategies.stats.store import compact_log, get_usage
-from tests.support.usage import report_usage
+from tests.support.usage import send_usage
 
 ONE_SECOND = Usage(slot_seconds=1)
 ONE_SECOND.add_start(2)
@@ -34,7 +34,7 @@ class UsageModel:
         """Return the call that reports one second of one job. The caller must make it at least once."""
         self._expected[queue][tenant].add(ONE_SECOND)
         report = UsageByTenant(tenants={tenant: ONE_SECOND})
-        return partial(report_usage, self._store, worker_id, next(self._numbers), queue, report)
+        return partial(send_usage, self._store, worker_id, next(self._numbers), queue, report)
 
     def begin_compaction(self, queue: str) -> None:
         steps = compact_log(self._store, queue)

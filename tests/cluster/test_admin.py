@@ -31,7 +31,7 @@ from celery_strategies.web import create_app
 from tests.broker.fleet import FAIR
 from tests.cluster.project import add_tasks
 from tests.support.client import get_states
-from tests.support.usage import report_usage
+from tests.support.usage import send_usage
 from tests.support.waiting import wait_until
 
 
@@ -141,7 +141,7 @@ def test_usage_is_added_up_but_each_partition_exports_its_own_counters(app, map_
     for name, seconds in {"a": 1, "b": 2}.items():
         register(store(name), name)
         report = UsageByTenant(tenants={"acme": Usage(seconds, 1), name: Usage(starts=1)})
-        report_usage(store(name), name, 1, "jobs", report)
+        send_usage(store(name), name, 1, "jobs", report)
     with connect(app) as default:
         queue = collect_snapshot(app, default).queues["jobs"]
         history = UsageByTenant.add_up(Client(app).get_usage_history("jobs", 300))

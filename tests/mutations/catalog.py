@@ -68,17 +68,17 @@ MUTATIONS = {
         "fetched_at[a] > fetched_at[b]",
         "fetched_at[a] < fetched_at[b]",
     ),
-    "repeated-report-counts-twice": Mutation(
-        "stats/lua/add_report.lua", "tonumber(number) <= (", "tonumber(number) < ("
+    "repeated-update-counts-twice": Mutation(
+        "stats/lua/add_update.lua", "tonumber(number) <= (", "tonumber(number) < ("
     ),
     "failure-loses-its-tenant": Mutation(
         "broker/lua/base/_stats.lua",
         "  count_for_tenant(queue, subqueue)",
         "  count_for_tenant(queue)",
     ),
-    "report-leaves-its-counts": Mutation("stats/lua/add_report.lua", "stats.delete(queue)"),
-    "compaction-drops-newer-reports": Mutation(
-        "stats/lua/write_usage.lua", "later_reports == ''", "true"
+    "update-leaves-its-counts": Mutation("stats/lua/add_update.lua", "stats.delete(queue)"),
+    "compaction-drops-newer-updates": Mutation(
+        "stats/lua/write_usage.lua", "later_updates == ''", "true"
     ),
     "compaction-overwrites-another": Mutation(
         "stats/lua/write_usage.lua", "or '') ~= version then", "or '') == 'x' then"

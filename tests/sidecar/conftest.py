@@ -67,7 +67,7 @@ def start(make_worker, clock, monkeypatch):
 
     def record(store, name, *arguments, **options):
         # The statistics follow the real time, and not the jobs.
-        if name not in ("add_report", "read_usage", "write_usage", "find_backlogs"):
+        if name not in ("add_update", "read_usage", "write_usage", "find_backlogs"):
             calls.append(name)
         return run_script(store, name, *arguments, **options)
 

@@ -10,7 +10,7 @@ from kombu import Connection
 
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
 from celery_strategies.ipc.control_log import AddQueue
-from celery_strategies.ipc.reports import ReportWriter
+from celery_strategies.ipc.notices import NoticeWriter
 from celery_strategies.ipc.shared import WorkerConfig
 from celery_strategies.settings import LimitRule
 from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
@@ -35,7 +35,7 @@ def run_turn(redis):
     worker = WorkerConfig("sidecar", WorkerInfo("sidecar", pid=os.getpid()), (), 1)
     pipe = os.pipe()
     context = SidecarContext(
-        SidecarConfig(worker, [Connection(redis.url)], None, 5), ReportWriter(pipe[1])
+        SidecarConfig(worker, [Connection(redis.url)], None, 5), NoticeWriter(pipe[1])
     )
     context.control_log.broadcast(AddQueue(QueueSpec("jobs"), FAIR, 0))
     sidecar, run_script, calls = Sidecar(context), context.store.run_script, []

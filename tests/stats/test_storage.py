@@ -22,16 +22,16 @@ from celery_strategies.stats.buckets import (
     Totals,
 )
 from celery_strategies.stats.models import MAX_PERIOD, Stats, Usage, UsageByTenant, WorkerUsage
-from celery_strategies.stats.store import compact_log, get_usage, send_report
+from celery_strategies.stats.store import compact_log, get_usage, send_update
 from tests.broker.fleet import FAIR, Fleet
 from tests.support.redis_server import IS_KVROCKS
-from tests.support.usage import report_usage
+from tests.support.usage import send_usage
 
 TOTALS = "strategies:{jobs}:usage"
 
 
-def build_report(seconds_by_tenant, end=0, length=0):
-    """Return a report with one start for each tenant."""
+def build_update(seconds_by_tenant, end=0, length=0):
+    """Return an update with one start for each tenant."""
     tenants = {name: Usage(seconds, 1) for name, seconds in seconds_by_tenant.items()}
     return UsageByTenant(end - length, end, tenants)
 
@@ -42,14 +42,14 @@ def draw_light_tenants(random, count=40):
 
 
 class Stored:
-    """Send reports for the queue ``jobs`` as a worker does, and read the result."""
+    """Send updates for the queue ``jobs`` as a worker does, and read the result."""
 
     def __init__(self, fleet: Fleet) -> None:
         self.fleet, self.store, self.numbers = fleet, fleet.store, itertools.count(1)
 
-    def send(self, report):
-        report = report.keep_heaviest(MAX_USAGE_NAMES)
-        report_usage(self.store, "worker", next(self.numbers), "jobs", report)
+    def send(self, update):
+        update = update.keep_heaviest(MAX_USAGE_NAMES)
+        send_usage(self.store, "worker", next(self.numbers), "jobs", update)
 
     def compact(self):
         list(compact_log(self.store, "jobs"))
@@ -113,9 +113,9 @@ def test_a_newly_heavy_tenant_gets_counters_within_seconds_after_weeks_of_other_
     counters, steady = Totals(), {f"steady-{number}": 1 for number in range(60)}
     times = [*range(0, 21 * 86_400, 3600), *range(21 * 86_400, 21 * 86_400 + 900)]
     for previous, now in itertools.pairwise(times):
-        counters.add(build_report(dict.fromkeys(steady, now - previous), now))
+        counters.add(build_update(dict.fromkeys(steady, now - previous), now))
     for second in range(1, 31):
-        counters.add(build_report({**steady, "whale": 60}, times[-1] + second))
+        counters.add(build_update({**steady, "whale": 60}, times[-1] + second))
     assert len(counters.tenants) == MAX_COUNTED_TENANTS
     assert counters.tenants["whale"].slot_seconds >= 10 * 60  # It has taken at most 20 s.
     assert counters.total.slot_seconds == 60 * times[-1] + 30 * 120
@@ -124,16 +124,16 @@ def test_a_newly_heavy_tenant_gets_counters_within_seconds_after_weeks_of_other_
 def test_similar_tenants_do_not_take_each_others_counters():
     counters, random, ever_named = Totals(), Random(1), set()
     for second in range(1000):
-        counters.add(build_report(draw_light_tenants(random), second))
+        counters.add(build_update(draw_light_tenants(random), second))
         ever_named.update(counters.tenants)
     assert len(ever_named) == MAX_COUNTED_TENANTS
 
 
 def test_a_tenant_that_becomes_heavy_late_in_an_hour_is_named_in_that_hour():
     bucket, steady = Bucket(), {f"steady-{number}": 1 for number in range(50)}
-    bucket.add(build_report(dict.fromkeys(steady, 3000)))
+    bucket.add(build_update(dict.fromkeys(steady, 3000)))
     for _ in range(599):
-        bucket.add(build_report({**steady, "whale": 50}))
+        bucket.add(build_update({**steady, "whale": 50}))
     hour = bucket.get_usage(0, 3600)
     assert next(iter(hour.tenants)) == "whale"
     assert hour.total.slot_seconds == 50 * 3000 + 599 * 100
@@ -144,8 +144,8 @@ def test_no_counter_decreases_and_the_increases_add_up_while_tenants_come_and_go
     random, before, ever_named = Random(1), stored.get_counters(), set()
     for step in range(150):
         clock.advance(20)
-        report = build_report({**draw_light_tenants(random, 60), f"whale-{step // 3}": 100 / 3})
-        stored.send(report)
+        update = build_update({**draw_light_tenants(random, 60), f"whale-{step // 3}": 100 / 3})
+        stored.send(update)
         after = stored.get_counters()
         pairs = [(before.tenants.get(name, Usage()), new) for name, new in after.tenants.items()]
         pairs.append((before.others, after.others))
@@ -158,10 +158,10 @@ def test_no_counter_decreases_and_the_increases_add_up_while_tenants_come_and_go
 
 
 def test_the_wait_of_a_light_tenant_shows_among_the_others(stored):
-    report = build_report({f"heavy-{number}": 10 for number in range(MAX_USAGE_NAMES)})
-    report.tenants["light"] = Usage()
-    report.tenants["light"].add_start(3600)
-    stored.send(report)
+    update = build_update({f"heavy-{number}": 10 for number in range(MAX_USAGE_NAMES)})
+    update.tenants["light"] = Usage()
+    update.tenants["light"].add_start(3600)
+    stored.send(update)
     counters, intervals = stored.read()
     assert counters.others.mean_wait == intervals[-1].others.mean_wait == 3600
 
@@ -191,13 +191,13 @@ def test_a_day_with_100_000_tenants_takes_bounded_memory_and_names_last_nights_w
 
 def test_the_history_begins_with_the_first_job_and_not_with_its_end(stored, clock):
     stored.fail_job("acme")
-    stored.send(build_report({"acme": 5}, length=5))
+    stored.send(build_update({"acme": 5}, length=5))
     assert stored.get_period(300).seconds == pytest.approx(5)
 
 
-def test_a_late_report_is_spread_over_the_time_that_it_covers(stored, clock):
+def test_a_late_update_is_spread_over_the_time_that_it_covers(stored, clock):
     clock.advance(65 - clock.time() % 60)
-    stored.send(build_report({"acme": 2 * 180}, length=180))
+    stored.send(build_update({"acme": 2 * 180}, length=180))
     _, intervals = stored.read()
     assert [each.get_mean_slots(each.total) for each in intervals] == pytest.approx([2] * 13)
     assert [each.total.starts for each in intervals] == [0] * 12 + [1]
@@ -205,52 +205,52 @@ def test_a_late_report_is_spread_over_the_time_that_it_covers(stored, clock):
 
 @pytest.mark.parametrize("steps", range(1, 4))
 @pytest.mark.parametrize("is_overtaken", [True, False])
-def test_a_report_during_a_compaction_counts_once(stored, fleet, steps, is_overtaken):
-    send_report(fleet.store, "slow", 1, "jobs", build_report({"acme": 1}))
+def test_an_update_during_a_compaction_counts_once(stored, fleet, steps, is_overtaken):
+    send_update(fleet.store, "slow", 1, "jobs", build_update({"acme": 1}))
     slow = compact_log(fleet.store, "jobs")
     for _ in range(steps):
         next(slow)
-    send_report(fleet.store, "fast", 1, "jobs", build_report({"acme": 2}))
+    send_update(fleet.store, "fast", 1, "jobs", build_update({"acme": 2}))
     if is_overtaken:
         stored.compact()
     list(slow)
     assert stored.get_counters().total == stored.get_period(300).total == Usage(3, 2)
 
 
-def test_a_report_writes_what_has_changed_and_not_the_figures_of_all_tenants(stored, fleet, clock):
+def test_an_update_writes_what_has_changed_and_not_the_figures_of_all_tenants(stored, fleet, clock):
     def count_bytes():
         stats = fleet.client.info("stats")
         return stats["total_net_input_bytes"] + stats["total_net_output_bytes"]
 
-    stored.send(build_report(draw_light_tenants(Random(1))))
+    stored.send(build_update(draw_light_tenants(Random(1))))
     before = count_bytes()
     for _ in range(100):
         clock.advance(1)
-        stored.send(build_report({"acme": 1}, length=1))
+        stored.send(build_update({"acme": 1}, length=1))
     assert count_bytes() - before < 100 * 1000
     expected = stored.get_counters(), stored.get_period(300)
     stored.compact()
     assert (stored.get_counters(), stored.get_period(300)) == expected
 
 
-def test_a_report_between_two_commands_of_a_reader_changes_nothing(stored, fleet, monkeypatch):
+def test_an_update_between_two_commands_of_a_reader_changes_nothing(stored, fleet, monkeypatch):
     stored.fail_job("acme")
     connection, pipeline = fleet.store.connection, fleet.store.connection.pipeline
 
-    def report_after_the_first(first, *rest):
+    def update_after_the_first(first, *rest):
         monkeypatch.setattr(connection, "pipeline", pipeline)
         replies = pipeline(first)
-        stored.send(build_report({}))
+        stored.send(build_update({}))
         return replies + pipeline(*rest)
 
-    monkeypatch.setattr(connection, "pipeline", report_after_the_first)
+    monkeypatch.setattr(connection, "pipeline", update_after_the_first)
     assert get_usage(fleet.store, "jobs", 0, 300)[0].total == Usage(failures=1)
 
 
 def test_a_failure_during_a_compaction_counts_once_and_makes_no_counter_decrease(stored, fleet):
-    stored.send(build_report({f"light-{number}": 1 for number in range(MAX_COUNTED_TENANTS)}))
+    stored.send(build_update({f"light-{number}": 1 for number in range(MAX_COUNTED_TENANTS)}))
     stored.fail_job("whale")
-    send_report(fleet.store, "slow", 1, "jobs", build_report({"whale": 100}))
+    send_update(fleet.store, "slow", 1, "jobs", build_update({"whale": 100}))
     slow = compact_log(fleet.store, "jobs")
     next(slow)
     stored.fail_job("whale")
@@ -265,8 +265,8 @@ def test_a_failure_during_a_compaction_counts_once_and_makes_no_counter_decrease
 
 def test_every_key_expires_and_a_bucket_does_so_when_no_period_needs_it(stored, fleet, clock):
     clock.advance(3600 - clock.time() % 3600)
-    stored.send(build_report({"acme": 1}))
-    stored.send(build_report({"acme": 1}))
+    stored.send(build_update({"acme": 1}))
+    stored.send(build_update({"acme": 1}))
     ttls = sorted(map(fleet.client.ttl, fleet.client.keys("strategies:*usage*")))
     assert ttls == pytest.approx([615, 3600, 7800, 90_000, 604_800, 604_800, 604_800], abs=10)
 
@@ -277,7 +277,7 @@ def test_failures_of_many_tenants_are_summed_beyond_fifty_names(stored, fleet):
     assert fleet.client.hlen("strategies:{jobs}:usage_failures") == MAX_USAGE_NAMES + 1
     before = stored.get_counters()
     assert (before.total.failures, before.tenants["aa"].failures) == (65, 2)
-    stored.send(build_report({}))
+    stored.send(build_update({}))
     after = stored.get_counters()
     assert (after.total, after.tenants, after.others.failures) == (before.total, before.tenants, 44)
 
@@ -299,21 +299,21 @@ def test_a_counter_of_a_newer_version_is_kept_and_a_missing_one_is_zero(stored, 
 
 
 @pytest.mark.parametrize("name", ["usage", "usage_failures", "stats"])
-def test_a_foreign_value_is_named_to_readers_and_moved_aside_by_a_report(stored, fleet, name):
+def test_a_foreign_value_is_named_to_readers_and_moved_aside_by_an_update(stored, fleet, name):
     fleet.client.set(f"strategies:{{jobs}}:{name}", "foreign")
     with pytest.raises(ResponseError, match=f"{name} has the wrong type"):
         stored.read()
-    stored.send(build_report({"acme": 1}))
+    stored.send(build_update({"acme": 1}))
     assert stored.get_counters().total.starts == 1
 
 
 @pytest.mark.parametrize("damage", [b"x", zlib.compress(b"[1]"), zlib.compress(b'{"others": 1}')])
 def test_damaged_figures_are_logged_and_dropped(stored, fleet, clock, caplog, damage):
-    stored.send(build_report({"acme": 1}))
+    stored.send(build_update({"acme": 1}))
     fleet.client.hset(TOTALS, "totals", damage)
     fleet.client.mset(dict.fromkeys(fleet.client.keys(f"{TOTALS}:*"), damage))
     fleet.client.hset("strategies:{jobs}:stats", "x", "x")
-    stored.send(build_report({"acme": 1}))
+    stored.send(build_update({"acme": 1}))
     fleet.client.append(f"{TOTALS}_log", "[1, {}, 2]\n")
     stored.compact()
     assert caplog.text.count("Ignoring invalid statistics of queue jobs") == 6
@@ -332,7 +332,7 @@ def test_a_full_redis_still_records_and_shows_who_has_filled_it(stored, fleet):
     fleet.client.config_set("maxmemory", 1)
     try:
         for _ in range(2):
-            stored.send(build_report({"acme": 1}))
+            stored.send(build_update({"acme": 1}))
         assert stored.get_counters().tenants["acme"].starts == 2
     finally:
         fleet.client.config_set("maxmemory", 0)
@@ -347,7 +347,7 @@ def test_many_queues_on_a_small_server_keep_totals_and_fewer_names(
     for _ in range(24):
         clock.advance(3500)
         seconds = {name: random.random() for name in draw_light_tenants(random, 20)}
-        stored.send(build_report({**seconds, "whale": 100}))
+        stored.send(build_update({**seconds, "whale": 100}))
     assert IS_KVROCKS or stored.measure() < 12_000  # Kvrocks keeps its keys on disk.
     _, intervals = stored.read(MAX_PERIOD)
     assert sum(len(each.tenants) for each in intervals) < 24 * 15
@@ -359,7 +359,7 @@ def test_many_queues_on_a_small_server_keep_totals_and_fewer_names(
 def test_older_intervals_keep_even_a_task_that_ran_once(stored, clock, resolution):
     stored.send(UsageByTenant(tasks={f"task{n}": Stats(succeeded=n) for n in range(1, 101)}))
     clock.advance(resolution.interval)
-    stored.send(build_report({}))
+    stored.send(build_update({}))
     stored.compact()
     _, (ended, _) = stored.read(resolution.retention)
     assert (len(ended.tasks), ended.tasks["task1"].succeeded) == (100, 1)
@@ -383,7 +383,7 @@ def test_workers_with_ever_new_names_take_bounded_memory(stored, clock):
     for _ in range(2):
         stored.compact()
         clock.advance(3600)
-        stored.send(build_report({}))
+        stored.send(build_update({}))
     assert len(stored.get_period(MAX_PERIOD).workers) == MAX_WORKERS
     assert b"pod" not in zlib.decompress(stored.store.connection.execute("HGET", TOTALS, "totals"))
     clock.advance(MAX_PERIOD)

@@ -15,10 +15,10 @@ from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.ipc import runs
-from celery_strategies.stats import reporter
+from celery_strategies.stats import updater
 from celery_strategies.stats.buckets import Bucket
 from celery_strategies.stats.models import Usage, UsageByTenant
-from tests.support.usage import report_usage
+from tests.support.usage import send_usage
 from tests.support.waiting import wait_until
 
 
@@ -202,7 +202,7 @@ def test_a_long_name_is_counted_under_its_alias(worker, send, redis, clock, read
     assert (tenant.name, *get_figures(tenant.usage)) == ("a_~c8dd5211497cebc4b519ca70", 1, 2, 1, 0)
 
 
-def test_a_stopping_worker_reports_its_last_jobs(worker, send, read):
+def test_a_stopping_worker_sends_its_last_jobs(worker, send, read):
     send("a", tenant="acme")
     worker.step()
     worker.stop()
@@ -210,33 +210,33 @@ def test_a_stopping_worker_reports_its_last_jobs(worker, send, read):
 
 
 @pytest.mark.parametrize("arrives", [True, False], ids=["reply lost", "call lost"])
-def test_a_report_counts_once_if_the_connection_fails(worker, send, read, monkeypatch, arrives):
+def test_an_update_counts_once_if_the_connection_fails(worker, send, read, monkeypatch, arrives):
     def fail(*arguments):
         if arrives:
-            report_usage(*arguments)
+            send_usage(*arguments)
         raise ConnectionLost
 
-    usage_reporter, store = reporter.UsageReporter(worker.context), worker.context.store
+    usage_updater, store = updater.UsageUpdater(worker.context), worker.context.store
     send("a", tenant="acme")
     worker.step()
     with monkeypatch.context() as patch:
-        patch.setattr(reporter, "send_report", fail)
+        patch.setattr(updater, "send_update", fail)
         with pytest.raises(ConnectionLost):
-            usage_reporter.finish(store)
+            usage_updater.finish(store)
     send("b", tenant="acme")
     worker.step()
-    usage_reporter.finish(store)
+    usage_updater.finish(store)
     assert read().usage.total.starts == 2
 
 
-@pytest.mark.parametrize("was_reported", [True, False])
+@pytest.mark.parametrize("was_counted", [True, False])
 def test_a_job_that_ends_while_the_sidecar_reads_counts_once(
-    worker, send, clock, read, monkeypatch, was_reported
+    worker, send, clock, read, monkeypatch, was_counted
 ):
     send("a", "jobs", "work", 1, tenant="acme")
     worker.step()
     clock.advance(2)
-    if was_reported:
+    if was_counted:
         worker.run_sidecar()
     read_from = runs._read_from
 
@@ -264,7 +264,7 @@ def test_a_run_that_a_slot_writes_to_the_previous_file_is_not_lost(worker, send,
     assert [os.fstat(fd).st_size for fd in worker.context.config.run_fds] == [0, 0]
 
 
-def test_a_record_that_was_cut_short_spoils_no_later_report(worker, send, read):
+def test_a_record_that_was_cut_short_spoils_no_later_update(worker, send, read):
     for fd in worker.context.config.run_fds:
         os.write(fd, b"0 17\0" + b"999 1 2.0 1.0 0 jobs\n\0")
     send("a", tenant="acme")
@@ -272,17 +272,17 @@ def test_a_record_that_was_cut_short_spoils_no_later_report(worker, send, read):
     assert read().usage.total.starts == 1
 
 
-def test_a_large_fleet_reports_less_often(worker, monkeypatch):
-    monkeypatch.setattr(reporter.time, "monotonic", lambda: 0)
-    usage_reporter = reporter.UsageReporter(worker.context)
+def test_a_large_fleet_sends_updates_less_often(worker, monkeypatch):
+    monkeypatch.setattr(updater.time, "monotonic", lambda: 0)
+    usage_updater = updater.UsageUpdater(worker.context)
     for competitors, interval in {0: 5, 99: 5, 199: 10}.items():
-        usage_reporter.on_heartbeat(Mock(competitors=competitors))
-        usage_reporter.finish(worker.context.store)
-        assert usage_reporter.next_run == interval
+        usage_updater.on_heartbeat(Mock(competitors=competitors))
+        usage_updater.finish(worker.context.store)
+        assert usage_updater.next_run == interval
 
 
-def test_many_queues_are_all_reported(app, make_worker, send, monkeypatch):
-    monkeypatch.setattr(reporter, "MAX_REPORTS", 2)
+def test_many_queues_all_get_updates(app, make_worker, send, monkeypatch):
+    monkeypatch.setattr(updater, "MAX_UPDATES", 2)
     worker = make_worker("a,b,c")
     for queue in "abc":
         send("x", queue)
@@ -292,19 +292,19 @@ def test_many_queues_are_all_reported(app, make_worker, send, monkeypatch):
     assert [queues[name].usage.total.starts for name in "abc"] == [1, 1, 1]
 
 
-def test_a_worker_with_many_busy_queues_reports_less_often(make_worker, send, monkeypatch):
-    monkeypatch.setattr(reporter, "MAX_REPORTS", 0.5)
-    monkeypatch.setattr(reporter, "IDLE_REPORT_INTERVAL", 0)
+def test_a_worker_with_many_busy_queues_sends_updates_less_often(make_worker, send, monkeypatch):
+    monkeypatch.setattr(updater, "MAX_UPDATES", 0.5)
+    monkeypatch.setattr(updater, "IDLE_UPDATE_INTERVAL", 0)
     worker = make_worker("a,b,c,d,e,f,g,h,i")
-    usage_reporter = reporter.UsageReporter(worker.context)
-    stopped = Mock(monotonic=lambda: usage_reporter._next_idle_report, time=time.time)
-    monkeypatch.setattr(reporter, "time", stopped)
+    usage_updater = updater.UsageUpdater(worker.context)
+    stopped = Mock(monotonic=lambda: usage_updater._next_idle_update, time=time.time)
+    monkeypatch.setattr(updater, "time", stopped)
     for busy, interval in {"abcde": 10, "ab": 5, "": 5}.items():
         for queue in busy:
             send("x", queue)
             worker.step()
-        usage_reporter.finish(worker.context.store)
-        assert usage_reporter.next_run == usage_reporter._next_idle_report + interval
+        usage_updater.finish(worker.context.store)
+        assert usage_updater.next_run == usage_updater._next_idle_update + interval
 
 
 def test_the_sidecar_writes_one_bucket_in_each_turn(worker, send, read, monkeypatch):
@@ -324,26 +324,26 @@ def test_the_sidecar_writes_one_bucket_in_each_turn(worker, send, read, monkeypa
     assert read().usage.total.starts == 1
 
 
-def test_a_sidecar_that_is_stopped_during_a_report_completes_it(worker, send, read):
+def test_a_sidecar_that_is_stopped_during_an_update_completes_it(worker, send, read):
     send("a", tenant="acme")
     worker.step()
     sidecar = worker.create_sidecar()
-    while not worker.context.table.worker.usage_report_number:
+    while not worker.context.table.worker.usage_update_number:
         sidecar.run_duties()
     worker.context.table.worker.stopped = True
     sidecar.run()
-    reporter.UsageReporter(worker.context).finish(worker.context.store)
+    updater.UsageUpdater(worker.context).finish(worker.context.store)
     assert read().usage.total.starts == 1
 
 
-def test_reports_count_once_while_another_worker_keeps_compacting(worker, send, read, clock):
-    usage_reporter = reporter.UsageReporter(worker.context)
+def test_updates_count_once_while_another_worker_keeps_compacting(worker, send, read, clock):
+    usage_updater = updater.UsageUpdater(worker.context)
     store = worker.context.store
     send("a", tenant="acme")
     worker.step()
-    for number, _ in enumerate(usage_reporter.run(store), 1):
+    for number, _ in enumerate(usage_updater.run(store), 1):
         clock.advance(121)
-        report_usage(store, "rival", number, "jobs", UsageByTenant(tenants={"zed": Usage(0, 1)}))
+        send_usage(store, "rival", number, "jobs", UsageByTenant(tenants={"zed": Usage(0, 1)}))
     starts = {name: usage.starts for name, usage in read().usage.tenants.items()}
     assert starts == {"acme": 1, "zed": number}
 
@@ -351,7 +351,7 @@ def test_reports_count_once_while_another_worker_keeps_compacting(worker, send, 
 def test_an_idle_worker_dates_the_failures_of_jobs_that_never_start(
     worker, redis, clock, read, monkeypatch
 ):
-    monkeypatch.setattr(reporter, "IDLE_REPORT_INTERVAL", 0)
+    monkeypatch.setattr(updater, "IDLE_UPDATE_INTERVAL", 0)
     for _ in range(2):
         clock.advance(3600)
         redis.client.lpush("jobs", "not a message")
@@ -374,7 +374,7 @@ def test_the_history_has_every_interval_since_the_first_job(app, worker, send, c
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "eventlet", "asyncio"])
-def test_every_pool_reports_running_and_finished_jobs(app, start_worker, send, read, pool):
+def test_every_pool_counts_running_and_finished_jobs(app, start_worker, send, read, pool):
     app.conf.strategies_fair_share = True
     start_worker(pool=pool)
     send("a b", tenant="short")
@@ -407,7 +407,9 @@ def test_a_worker_counts_its_own_outcomes(app, worker, send, clock, read):
     assert (own.failed, own.succeeded, own.retried) == (2, 1, 1)
 
 
-def test_a_stopping_worker_counts_as_gone_although_it_still_reports(worker, send, clock, read):
+def test_a_stopping_worker_counts_as_gone_although_it_still_sends_updates(
+    worker, send, clock, read
+):
     send("a", "jobs", "work", 1)
     worker.drain()
     worker.context.table.worker.stopping = True

@@ -1,16 +1,16 @@
-"""Report usage without a worker."""
+"""Send usage to Redis without a worker."""
 
 from __future__ import annotations
 
 from celery_strategies.broker.store import Store
 from celery_strategies.stats.models import UsageByTenant
-from celery_strategies.stats.store import compact_log, send_report
+from celery_strategies.stats.store import compact_log, send_update
 
 
-def report_usage(
-    store: Store, worker_id: str, number: int, queue: str, report: UsageByTenant
+def send_usage(
+    store: Store, worker_id: str, number: int, queue: str, update: UsageByTenant
 ) -> None:
-    """Send a report, and compact the log if that is due."""
-    is_log_due, _ = send_report(store, worker_id, number, queue, report)
+    """Send an update, and compact the log if that is due."""
+    is_log_due, _ = send_update(store, worker_id, number, queue, update)
     if is_log_due:
         list(compact_log(store, queue))

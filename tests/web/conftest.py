@@ -18,7 +18,7 @@ from celery_strategies.stats.models import Usage, UsageByTenant
 from celery_strategies.web import cache, create_app
 from celery_strategies.web.views import jobs
 from tests.admin import conftest as admin_fixtures
-from tests.support.usage import report_usage
+from tests.support.usage import send_usage
 from tests.web.browser import DashboardPage, DashboardServer, start_browser
 from tests.web.client import DashboardClient
 
@@ -129,6 +129,6 @@ def report_slots(store: Store) -> Callable[..., None]:
 
     def report(seconds: int, slots: dict[str | None, float], queue: str = "jobs") -> None:
         tenants = {name: Usage(seconds * count) for name, count in slots.items()}
-        report_usage(store, "web1", next(numbers), queue, UsageByTenant(0, seconds, tenants))
+        send_usage(store, "web1", next(numbers), queue, UsageByTenant(0, seconds, tenants))
 
     return report

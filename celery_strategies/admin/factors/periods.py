@@ -24,7 +24,7 @@ MAX_USUAL_SECONDS = 3600
 MIN_USUAL_SECONDS = 10
 #: While less than this part of the slots is in use, no backlog is waiting for them.
 BUSY_SHARE = 0.75
-#: A new worker has sent its first report after this many seconds, if jobs are waiting.
+#: A new worker has sent its first update after this many seconds, if jobs are waiting.
 STARTUP_SECONDS = 60
 
 

@@ -1,6 +1,6 @@
 """Read what tasks have reported with Celery's ``update_state``.
 
-The result backend is read when jobs are shown, so a task pays nothing for it. A report has only a state's name, a
+The result backend is read when jobs are shown, so a task pays nothing for it. A stored state has only a state's name, a
 fraction and an error's class, because the rest of the metadata may be private. No fault of the backend is an error
 here: an operator needs the list of jobs most when something is broken.
 """
@@ -43,8 +43,8 @@ PERCENT_KEYS = ("percent", "percentage", "process_percent")
 ENDED_STATES = {states.RETRY, states.IGNORED, states.REJECTED}
 
 
-class Report(NamedTuple):
-    """What is shown of a task's call of ``update_state``."""
+class StoredState(NamedTuple):
+    """What is shown of a job's entry in the result backend, which ``update_state`` writes."""
 
     name: str | None = None
     progress: float | None = None
@@ -66,8 +66,10 @@ def add_custom_states(app: Celery, jobs: Sequence[Job], timeout: float = math.in
         timeout: Seconds to wait at most, if that is less than ``READ_TIMEOUT``.
     """
     started = [job.id for job in jobs if _is_under_way(job)]
-    reports = read_reports(app, started, timeout)
-    return [_add_report(job, reports.get(job.id)) if _is_under_way(job) else job for job in jobs]
+    stored = read_stored_states(app, started, timeout)
+    return [
+        _add_stored_state(job, stored.get(job.id)) if _is_under_way(job) else job for job in jobs
+    ]
 
 
 def _is_under_way(job: Job) -> bool:
@@ -75,17 +77,19 @@ def _is_under_way(job: Job) -> bool:
     return job.state is JobState.RUNNING or job.has_yielded
 
 
-def _add_report(job: Job, report: Report | None) -> Job:
-    """Return a job with its report. The progress of a checkpoint takes precedence."""
-    if report is None:
+def _add_stored_state(job: Job, stored: StoredState | None) -> Job:
+    """Return a job with its stored state. The progress of a checkpoint takes precedence."""
+    if stored is None:
         return replace(job, is_custom_state_unknown=True)
-    progress = report.progress if job.progress is None else job.progress
-    return replace(job, custom_state=report.name, progress=progress)
+    progress = stored.progress if job.progress is None else job.progress
+    return replace(job, custom_state=stored.name, progress=progress)
 
 
-def read_reports(app: Celery, task_ids: list[str], timeout: float = math.inf) -> dict[str, Report]:
-    """Return the reports that could be read in time."""
-    return read_backend(app, task_ids, parse_report, timeout)
+def read_stored_states(
+    app: Celery, task_ids: list[str], timeout: float = math.inf
+) -> dict[str, StoredState]:
+    """Return the stored states that could be read in time."""
+    return read_backend(app, task_ids, parse_stored_state, timeout)
 
 
 def read_backend(
@@ -108,7 +112,7 @@ def read_backend(
         read.is_abandoned.set()
     if not read.is_alive() and read.backend is not None:
         upstream.set_backend(app, read.backend)  # The next read reuses its connection.
-    return dict(read.reports)
+    return dict(read.entries)
 
 
 class _Read(threading.Thread, Generic[T]):
@@ -123,12 +127,12 @@ class _Read(threading.Thread, Generic[T]):
         self._parse = parse
         #: The caller's backend, if it has one. Creating one may already connect, so that is left to this thread.
         self.backend: Any = upstream.get_existing_backend(app)
-        self.reports: dict[str, T] = {}
+        self.entries: dict[str, T] = {}
         self.overdue_at = time.monotonic() + READ_TIMEOUT
         self.is_abandoned = threading.Event()
 
     def run(self) -> None:
-        """Fill ``reports``."""
+        """Fill ``entries``."""
         try:
             self._read_all()
         except Exception:
@@ -145,32 +149,32 @@ class _Read(threading.Thread, Generic[T]):
             self.backend = self.app.backend
         # With rpc://, states are messages to the job's producer. A read would take them from this process's queue.
         if isinstance(self.backend, DisabledBackend | RPCBackend):
-            self.reports = dict.fromkeys(self._task_ids, self._parse({}))
+            self.entries = dict.fromkeys(self._task_ids, self._parse({}))
             return
         for task_id in self._task_ids[:MAX_READS]:
             if self.is_abandoned.is_set():
                 return
             try:
-                self.reports[task_id] = self._parse(
+                self.entries[task_id] = self._parse(
                     self.backend.get_task_meta(task_id, cache=False)
                 )
             except Exception:  # It may concern only this job, whose metadata cannot be decoded.
                 logger.debug("Cannot read the state of %s", task_id, exc_info=True)
 
 
-def parse_report(meta: Mapping[str, Any]) -> Report:
+def parse_stored_state(meta: Mapping[str, Any]) -> StoredState:
     """Return what is shown of a backend's record of a job."""
     name = meta.get("status")
     details = meta.get("result")
     if name in states.READY_STATES:
         has_error = name == states.FAILURE and isinstance(details, BaseException)
-        return Report(
+        return StoredState(
             outcome=name,
             date_done=meta.get("date_done"),
             error=type(details).__name__ if has_error else None,
         )
     if name in ENDED_STATES:
-        return Report()
+        return StoredState()
     is_custom = bool(name) and name not in states.ALL_STATES
     progress = None
     if isinstance(details, Mapping):
@@ -181,7 +185,7 @@ def parse_report(meta: Mapping[str, Any]) -> Report:
                 if is_number(value) and 0 <= value <= sys.float_info.max
             }
         )
-    return Report(
+    return StoredState(
         str(name)[:MAX_NAME_LENGTH] if is_custom else None,
         None if progress is None else min(1.0, progress),
     )

@@ -1,4 +1,4 @@
--- Read what a worker needs to compact a queue's log of reports.
+-- Read what a worker needs to compact a queue's log of updates.
 -- ARGV: prefix, queue
 -- Returns: {the time in ms, the version, the totals, the log}, of which the last three are optional
 -- Safe to repeat: it only reads.

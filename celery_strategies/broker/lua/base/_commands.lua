@@ -12,7 +12,7 @@ function commands.increment_revision()
 end
 
 -- Record a problem for the log. heartbeat.lua passes recent problems to the workers.
-function commands.report(problem)
+function commands.warn(problem)
   commands.call('ZADD', keys.problems, clock.now_ms, problem)
   redis.call('ZREMRANGEBYRANK', keys.problems, 0, -MAX_PROBLEMS - 1)
   redis.call('PEXPIRE', keys.problems, PROBLEM_TTL_MS)
@@ -29,10 +29,10 @@ function commands.call(command, key, ...)
     local new_name = keys.foreign_value(key:sub(#ARGV[1] + #constants.KEY_ROOT + 1))
     redis.call('RENAME', key, new_name)
     commands.increment_revision() -- The workers restore what they had stored in the key.
-    commands.report('The key ' .. key .. ' had the wrong type, and was renamed to ' .. new_name)
+    commands.warn('The key ' .. key .. ' had the wrong type, and was renamed to ' .. new_name)
   elseif command == 'HINCRBY' and reply.err:find('integer', 1, true) then
     redis.call('HDEL', key, (...))
-    commands.report('The key ' .. key .. ' had an invalid counter, which was reset')
+    commands.warn('The key ' .. key .. ' had an invalid counter, which was reset')
   end
   return redis.call(command, key, ...)
 end
@@ -47,7 +47,7 @@ function commands.call_list(command, key, ...)
     return redis.call(command, key, ...)
   end
   local actual = redis.call('TYPE', key).ok
-  commands.report('Cannot fetch jobs: the key ' .. key .. ' is a ' .. actual .. ', not a list: rename or delete it')
+  commands.warn('Cannot fetch jobs: the key ' .. key .. ' is a ' .. actual .. ', not a list: rename or delete it')
   return false
 end
 
@@ -78,7 +78,7 @@ function commands.decode(encoded, key)
       return value
     end
     commands.increment_revision()
-    commands.report('The key ' .. key .. ' has an invalid field')
+    commands.warn('The key ' .. key .. ' has an invalid field')
   end
 end
 

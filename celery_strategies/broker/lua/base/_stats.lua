@@ -1,4 +1,4 @@
--- Count how the jobs of each queue end, until the next report takes the counts (see stats/store.py). Only scripts see
+-- Count how the jobs of each queue end, until the next update takes the counts (see stats/store.py). Only scripts see
 -- all outcomes, since a job also fails when its worker dies.
 --
 -- One hash has a field `<counter>:<run time bucket>:<task>` for each count, and `run_time::<task>` for the total run

@@ -48,7 +48,7 @@ end
 -- Delete a job that exceeds the retention. A failed one counts as dropped, and workers log that unless it is expected.
 local function evict(job, kind)
   if kind == 'protected' or job.failure and retention.is_enabled() and not retention.is_too_old(job.member) then
-    commands.report('Dropping failed jobs of queue ' .. job.queue .. '. See `celery strategies retention`')
+    commands.warn('Dropping failed jobs of queue ' .. job.queue .. '. See `celery strategies retention`')
   end
   if job.failure then
     call('HINCRBY', keys.state(job.queue), 'evicted', 1)

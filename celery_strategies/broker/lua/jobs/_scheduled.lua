@@ -33,7 +33,7 @@ function scheduled.drain(queue, until_ms, batch_size, place)
     else -- Keys were changed from outside.
       call('ZREM', key, member)
       if not job then
-        jobs.report_lost(queue)
+        jobs.count_lost(queue)
       elseif not job.state then
         place(job)
       end

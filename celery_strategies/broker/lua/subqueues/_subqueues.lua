@@ -255,7 +255,7 @@ function subqueues.pop(queue, priority, subqueue)
   if job then
     job.arrival = job.arrival or score
   else
-    jobs.report_lost(queue)
+    jobs.count_lost(queue)
   end
   local is_queued = job and (job.state or models.RecordState.QUEUED) == models.RecordState.QUEUED
   return is_queued and job or nil, tonumber(score) < constants.DUE_BELOW or nil

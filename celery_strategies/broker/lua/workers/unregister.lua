@@ -40,14 +40,14 @@ local crashed = max_deliveries and not info.stopping
 local grace_ms = math.floor(1000 * (info.lost_job_grace or 0))
 local may_return = only_if_stale and grace_ms > 0 and call('HEXISTS', worker_key, 'missing') == 0
 
--- Return how far a reserved job got, as a JobStage. Without a report, it may have started.
+-- Return how far a reserved job got, as a JobStage. Without a known stage, it may have started.
 local function get_stage(reservation)
   if not known_stages then
     return models.JobStage.STARTED
   elseif known_stages[reservation.tag] then
     return known_stages[reservation.tag]
   end
-  -- The report has each slot's last job. Another one is either acked and older, or else newer.
+  -- The caller knows each slot's last job. Another one is either acked and older, or else newer.
   return reservations.is_acked(reservation.tag) and models.JobStage.FINISHED or models.JobStage.NOT_STARTED
 end
 

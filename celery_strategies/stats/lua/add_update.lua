@@ -1,8 +1,8 @@
--- Append a worker's report to a queue's log, together with what the scripts have counted since the last one. A line of
--- the log is a JSON array: the time in ms, the report, the two hashes of _stats.lua, and the queue's backlog.
--- ARGV: prefix, queue, worker id, report number, report (JSON)
+-- Append a worker's update to a queue's log, together with what the scripts have counted since the last one. A line of
+-- the log is a JSON array: the time in ms, the update, the two hashes of _stats.lua, and the queue's backlog.
+-- ARGV: prefix, queue, worker id, update number, update (JSON)
 -- Returns: {1 if the caller should compact the log, else 0; the queue's backlog}
--- Safe to repeat: a report is ignored unless its number is higher than the worker's last.
+-- Safe to repeat: an update is ignored unless its number is higher than the worker's last.
 local stats = require('stats')
 
 -- Readers go through the whole log. A compaction reads and writes about as many bytes as this.
@@ -27,16 +27,16 @@ local function count_backlog(queue)
   return count
 end
 
-local queue, worker_id, number, report = unpack(ARGV, 2, 5)
+local queue, worker_id, number, update = unpack(ARGV, 2, 5)
 local backlog = count_backlog(queue)
-local number_key = keys.usage_report_number(worker_id)
+local number_key = keys.usage_update_number(worker_id)
 if tonumber(number) <= (tonumber(redis.call('MGET', number_key)[1]) or 0) then
   return { 0, backlog }
 end
 redis.call('SET', number_key, number, 'EX', NUMBER_TTL_SECONDS)
 local counts = cjson.encode({ call('HGETALL', keys.stats(queue)), call('HGETALL', keys.usage_failures(queue)) })
 stats.delete(queue)
-local line = table.concat({ clock.now_ms, report, counts, backlog }, ',')
+local line = table.concat({ clock.now_ms, update, counts, backlog }, ',')
 local size = call('APPEND', keys.usage_log(queue), '[' .. line .. ']\n')
 call('PEXPIRE', keys.usage_log(queue), stats.TTL_MS)
 local compacted_at_ms = (tonumber(call('HGET', keys.usage(queue), 'version')) or 0) / 1000

@@ -1,4 +1,4 @@
-"""A pipe that carries the sidecar's reports to the main process, which owns the log and the bootsteps."""
+"""A pipe that carries the sidecar's notices to the main process, which owns the log and the bootsteps."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from typing import NamedTuple, TypeAlias
 from celery_strategies.broker.models import LockState
 from celery_strategies.ipc.files import decode_frames, encode_frame, read_nowait
 
-#: The size at which the sidecar's buffer stops accepting reports, because the main process is not reading.
+#: The size at which the sidecar's buffer stops accepting notices, because the main process is not reading.
 MAX_BUFFERED_BYTES = 1 << 20
 
 
-class LogReport(NamedTuple):
+class LogNotice(NamedTuple):
     """A log line."""
 
     level: int
     message: str
 
 
-Report: TypeAlias = LogReport | LockState
+Notice: TypeAlias = LogNotice | LockState
 
 
-class ReportWriter:
+class NoticeWriter:
     """The sidecar's end of the pipe. Never blocks, so that a stuck main process cannot delay a heartbeat."""
 
     def __init__(self, fd: int) -> None:
@@ -35,10 +35,10 @@ class ReportWriter:
         #: The threads that listen to Sentinels also log.
         self._flush_lock = threading.Lock()
 
-    def send(self, report: Report) -> None:
-        """Send a report, or buffer it if the pipe is full. Drop it if the buffer is full too."""
+    def send(self, notice: Notice) -> None:
+        """Send a notice, or buffer it if the pipe is full. Drop it if the buffer is full too."""
         if len(self._buffer) < MAX_BUFFERED_BYTES:
-            self._buffer += encode_frame(report)
+            self._buffer += encode_frame(notice)
         self.flush()
 
     def flush(self) -> None:
@@ -48,7 +48,7 @@ class ReportWriter:
                 del self._buffer[: os.write(self._fd, bytes(self._buffer))]
 
 
-class ReportReader:
+class NoticeReader:
     """The main process's end of the pipe."""
 
     def __init__(self, fd: int) -> None:
@@ -57,11 +57,11 @@ class ReportReader:
         self._fd = fd
         self._partial_frame = b""
 
-    def receive(self) -> list[Report]:
-        """Return the complete reports that have arrived, reading up to 64 KiB without waiting."""
+    def receive(self) -> list[Notice]:
+        """Return the complete notices that have arrived, reading up to 64 KiB without waiting."""
         data = self._partial_frame + read_nowait(self._fd, 65536)
-        reports, self._partial_frame = decode_frames(data)
-        return reports
+        notices, self._partial_frame = decode_frames(data)
+        return notices
 
     def close(self) -> None:
         """Close the file descriptor."""

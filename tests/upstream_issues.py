@@ -1,12 +1,12 @@
 """Faults that people have reported in Celery, Kombu and similar systems, and the tests that rule them out here.
 
-``test_reports.py`` checks that the tests exist. A number without a project belongs to the project before it.
+``test_upstream_issues.py`` checks that the tests exist. A number without a project belongs to the project before it.
 """
 
 from __future__ import annotations
 
 #: The upstream issues, the behavior that we require, and the node ids of its tests.
-REPORTS: list[tuple[str, ...]] = [
+UPSTREAM_ISSUES: list[tuple[str, ...]] = [
     (
         "kombu PR#1733, celery#4354, #7950",
         "Stopping a worker loses no message that it has just fetched.",

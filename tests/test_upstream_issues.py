@@ -6,8 +6,8 @@ import re
 
 from tests.compatibility.flows import FLOWS
 from tests.compatibility.scenarios import SCENARIOS
-from tests.reports import REPORTS
 from tests.support.worker import ROOT
+from tests.upstream_issues import UPSTREAM_ISSUES
 
 
 def exists(node_id: str) -> bool:
@@ -26,5 +26,5 @@ def exists(node_id: str) -> bool:
 
 
 def test_every_report_names_tests_that_exist():
-    assert [issues for issues, _, *tests in REPORTS if not tests] == []
-    assert [test for _, _, *tests in REPORTS for test in tests if not exists(test)] == []
+    assert [issues for issues, _, *tests in UPSTREAM_ISSUES if not tests] == []
+    assert [test for _, _, *tests in UPSTREAM_ISSUES for test in tests if not exists(test)] == []

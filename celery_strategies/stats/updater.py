@@ -1,4 +1,4 @@
-"""Add up what a worker's slots have run, and report that to Redis."""
+"""Add up what a worker's slots have run, and send that to Redis as updates."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from celery_strategies.stats.store import (
     compact_log,
     find_backlogs,
     find_unsettled_queues,
-    send_report,
+    send_update,
 )
 
-#: Seconds between two reports of a busy worker. A machine that fails loses the usage since the last one.
-REPORT_INTERVAL = 5
-#: In a second, a queue gets at most this many reports. A worker also sends at most this many.
-MAX_REPORTS = 20
-#: Seconds between two reports for a queue that starts no jobs. Its jobs can still fail, and a report dates that.
-IDLE_REPORT_INTERVAL = 60
-#: Seconds between two reports for a queue that has a backlog and runs nothing. Each report notes the backlog.
+#: Seconds between two updates of a busy worker. A machine that fails loses the usage since the last one.
+UPDATE_INTERVAL = 5
+#: In a second, a queue gets at most this many updates. A worker also sends at most this many.
+MAX_UPDATES = 20
+#: Seconds between two updates for a queue that starts no jobs. Its jobs can still fail, and an update dates that.
+IDLE_UPDATE_INTERVAL = 60
+#: Seconds between two updates for a queue that has a backlog and runs nothing. Each update notes the backlog.
 BACKLOG_INTERVAL = 10
 
 
@@ -35,53 +35,53 @@ class Statistics(Feature[Any, Any]):
     """How the statistics join a worker."""
 
     def create_duties(self, worker: SharedState) -> list[Duty]:
-        return [UsageReporter(worker)]
+        return [UsageUpdater(worker)]
 
 
-class UsageReporter:
-    """Report a worker's usage. The sidecar does so regularly, and the main process once after the sidecar's exit."""
+class UsageUpdater:
+    """Send a worker's usage. The sidecar does so regularly, and the main process once after the sidecar's exit."""
 
     def __init__(self, worker: SharedState) -> None:
         self._worker = worker
         self.next_run = 0.0
-        self._interval: float = REPORT_INTERVAL
-        self._next_idle_report = time.monotonic() + IDLE_REPORT_INTERVAL
-        self._next_backlog_report = time.monotonic() + BACKLOG_INTERVAL
-        #: The queues that have lately reported a backlog. They get one more, which shows that it is gone.
+        self._interval: float = UPDATE_INTERVAL
+        self._next_idle_update = time.monotonic() + IDLE_UPDATE_INTERVAL
+        self._next_backlog_update = time.monotonic() + BACKLOG_INTERVAL
+        #: The queues that have lately had a backlog in their update. They get one more, which shows that it is gone.
         self._had_backlog = set[str]()
-        #: The reports that Redis has not confirmed, each after its number and its queue.
+        #: The updates that Redis has not confirmed, each after its number and its queue.
         self._unconfirmed = deque[tuple[int, str, UsageByTenant]]()
 
     def on_heartbeat(self, reply: HeartbeatReply) -> None:
         """Adapt the interval to the number of workers that share a queue with this one."""
-        self._interval = max(REPORT_INTERVAL, (1 + reply.competitors) / MAX_REPORTS)
+        self._interval = max(UPDATE_INTERVAL, (1 + reply.competitors) / MAX_UPDATES)
 
     def run(self, store: Store) -> Iterator[None]:
-        """Send what the slots have run since the last report, yielding between the steps.
+        """Send what the slots have run since the last update, yielding between the steps.
 
-        The reports that are left from an earlier turn go first. Until they succeed, newer runs stay in the run log.
+        The updates that are left from an earlier turn go first. Until they succeed, newer runs stay in the run log.
         That cannot grow far, because slots start no jobs without Redis.
         """
         self.next_run = time.monotonic() + self._interval
         yield from self._send(store)
-        reports = self._collect(store)
-        busy_queues = sum(bool(report.tenants) for report in reports.values())
-        self.next_run = max(self.next_run, time.monotonic() + busy_queues / MAX_REPORTS)
+        updates = self._collect(store)
+        busy_queues = sum(bool(update.tenants) for update in updates.values())
+        self.next_run = max(self.next_run, time.monotonic() + busy_queues / MAX_UPDATES)
         state = self._worker.table.worker
-        for queue, report in reports.items():
-            state.usage_report_number += 1
-            self._unconfirmed.append((state.usage_report_number, queue, report))
+        for queue, update in updates.items():
+            state.usage_update_number += 1
+            self._unconfirmed.append((state.usage_update_number, queue, update))
         yield from self._send(store)
 
     def finish(self, store: Store) -> None:
-        """Send a last report, without yielding."""
+        """Send a last update, without yielding."""
         list(self.run(store))
 
     def _send(self, store: Store) -> Iterator[None]:
-        """Send the unconfirmed reports in order."""
+        """Send the unconfirmed updates in order."""
         while self._unconfirmed:
-            number, queue, report = self._unconfirmed[0]
-            is_log_due, backlog = send_report(store, self._worker.worker_id, number, queue, report)
+            number, queue, update = self._unconfirmed[0]
+            is_log_due, backlog = send_update(store, self._worker.worker_id, number, queue, update)
             self._unconfirmed.popleft()
             if backlog:
                 self._had_backlog.add(queue)
@@ -90,24 +90,24 @@ class UsageReporter:
                 yield from compact_log(store, queue)
 
     def _find_due_queues(self, store: Store) -> list[str]:
-        """Return the queues that need a report now, even if this worker has run none of their jobs."""
+        """Return the queues that need an update now, even if this worker has run none of their jobs."""
         now = time.monotonic()
-        if now < min(self._next_backlog_report, self._next_idle_report):
+        if now < min(self._next_backlog_update, self._next_idle_update):
             return []
         names = [name for name in self._worker.control_log.options if not is_broadcast_queue(name)]
         found = set[str]()
-        if now >= self._next_idle_report:
-            self._next_idle_report = now + IDLE_REPORT_INTERVAL
+        if now >= self._next_idle_update:
+            self._next_idle_update = now + IDLE_UPDATE_INTERVAL
             found.update(find_unsettled_queues(store, names))
-        if now >= self._next_backlog_report:
-            self._next_backlog_report = now + BACKLOG_INTERVAL * max(1, len(names) / MAX_REPORTS)
+        if now >= self._next_backlog_update:
+            self._next_backlog_update = now + BACKLOG_INTERVAL * max(1, len(names) / MAX_UPDATES)
             found |= self._had_backlog | find_backlogs(store, names)
             self._had_backlog = set()
         return [name for name in names if name in found]
 
     def _collect(self, store: Store) -> dict[str, UsageByTenant]:
-        """Read the run log, and return the reports by queue."""
-        reports = dict.fromkeys(self._find_due_queues(store), UsageByTenant())
+        """Read the run log, and return the updates by queue."""
+        updates = dict.fromkeys(self._find_due_queues(store), UsageByTenant())
         tenants = defaultdict[str, dict[str | None, Usage]](lambda: defaultdict(Usage))
         own = defaultdict[str, WorkerUsage](self._describe_worker)
         ages = defaultdict[str, float](float)
@@ -123,24 +123,24 @@ class UsageReporter:
             if part.age > ages[part.queue]:
                 ages[part.queue] = part.age
         for queue, usages in tenants.items():
-            reports[queue] = UsageByTenant(0, ages[queue], usages).keep_heaviest(MAX_USAGE_NAMES)
-            own[queue].slot_seconds = reports[queue].total.slot_seconds
+            updates[queue] = UsageByTenant(0, ages[queue], usages).keep_heaviest(MAX_USAGE_NAMES)
+            own[queue].slot_seconds = updates[queue].total.slot_seconds
         worker_id = self._worker.worker_id
         return {
-            queue: replace(report, workers={worker_id: own[queue]})
-            for queue, report in reports.items()
+            queue: replace(update, workers={worker_id: own[queue]})
+            for queue, update in updates.items()
         }
 
     def _describe_worker(self) -> WorkerUsage:
-        """Return this worker's part of a report, before its jobs are counted."""
+        """Return this worker's part of an update, before its jobs are counted."""
         state = self._worker.table.worker
         now = round(time.time(), 3)
         # A worker that shuts down may finish its jobs for an hour, but its slots take no others.
-        if state.stopping and not state.first_stopping_report_at:
-            state.first_stopping_report_at = now
+        if state.stopping and not state.first_stopping_update_at:
+            state.first_stopping_update_at = now
         return WorkerUsage(
             name=self._worker.info.name,
             slots=state.target_slots,
             started_at=round(self._worker.info.started_at, 3),
-            seen_at=state.first_stopping_report_at or now,
+            seen_at=state.first_stopping_update_at or now,
         )
