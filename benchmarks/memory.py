@@ -5,7 +5,7 @@ medium    a job with 3 kB of arguments
 large     a job with 100 kB of arguments
 foreign   a job with short arguments, from a client in another language
 
-A stock worker has no sorted jobs, and keeps a scheduled one in Kombu's hash `unacked`. These are sizes, so the machine
+A stock worker has no classified jobs, and keeps a scheduled one in Kombu's hash `unacked`. These are sizes, so the machine
 need not be quiet.
 """
 
@@ -39,8 +39,8 @@ HEADER = (
     "Bytes a job",
     "stock, waiting",
     "stock, scheduled",
-    "unsorted",
-    "sorted",
+    "unclassified",
+    "classified",
     "scheduled",
     "retrying",
 )

@@ -226,14 +226,14 @@ def measure_flood(count: int = 500_000, *, rounds: int) -> Figures:
 
 
 def measure_job(tenants: int, backlog: int = 200_000, count: int = 15_000) -> tuple[float, float]:
-    """Return the Redis CPU microseconds for sorting a job of a backlog by tenant, and for running it."""
+    """Return the Redis CPU microseconds for classifying a job of a backlog by tenant, and for running it."""
     with run_redis() as server, closing(open_store(Connection(server.url))) as store:
         fill(server, backlog, *(f"tenant-{number:06}" for number in range(tenants)))
         store.set_queue_options("jobs", FAIR)
         before = get_redis_cpu_time(server)
         while store.classify("benchmark", QueueSpec("jobs")):
             pass
-        sorting = (get_redis_cpu_time(server) - before) / backlog
+        classifying = (get_redis_cpu_time(server) - before) / backlog
 
         def count_left() -> int:
             return store.count_backlog("jobs", [0]).queued
@@ -245,7 +245,7 @@ def measure_job(tenants: int, backlog: int = 200_000, count: int = 15_000) -> tu
         with run_worker(server, 4, **RECOMMENDED):
             first, before = run_until(backlog - 1000)
             last, after = run_until(first - count)
-    return sorting * 1e6, (after - before) / (first - last) * 1e6
+    return classifying * 1e6, (after - before) / (first - last) * 1e6
 
 
 def measure_tenants(*, rounds: int) -> Figures:
@@ -256,7 +256,7 @@ def measure_tenants(*, rounds: int) -> Figures:
     for size, costs in zip(sizes, zip(*samples, strict=True), strict=True):
         totals.append(median(map(sum, costs)))
         figures[f"µs a job, {size:,} tenants"] = totals[-1]
-        figures[f"of that for sorting, {size:,} tenants"] = median(each[0] for each in costs)
+        figures[f"of that for classifying, {size:,} tenants"] = median(each[0] for each in costs)
     return {**figures, "dearest, percent of the cheapest": 100 * max(totals) / min(totals)}
 
 

@@ -24,7 +24,7 @@ def add_waits(reader: MessageReader, queue: Queue, state: StoredQueue, now: floa
     measured = [job_list for job_list in queue.job_lists if _is_measured(queue, job_list)]
     for job_list, stored in reader.peek(measured):
         summary = summarize_message(parse_envelope(stored.raw))
-        # A job that has yielded is in a throttled subqueue only to keep its place in a limit or a group.
+        # A job that has yielded is in a throttled subqueue only to keep its permits, or its position in a group.
         is_held = job_list.waits_for and (job_list.is_blocked or not summary.has_yielded)
         age = (
             _get_job_age(summary, now)

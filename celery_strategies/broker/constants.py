@@ -169,7 +169,7 @@ MIN_FAILED_BYTES = 500_000
 MAX_FAILED_BYTES = 50_000_000
 #: The default on a server that does not tell its ``maxmemory``. The smallest hosted plans have 25 MB.
 FALLBACK_FAILED_BYTES = 2_500_000
-#: Above this share of ``maxmemory``, finished jobs are dropped, and messages that would double are not sorted ahead.
+#: Above this share of ``maxmemory``, finished jobs are dropped, and messages that would double stay unclassified.
 #: See ``_retention.lua`` and ``_classifier.lua``.
 NEARLY_FULL = 0.8
 

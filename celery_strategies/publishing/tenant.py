@@ -410,7 +410,7 @@ def parse_tenant_name(value: object) -> str | None:
 
 
 def _to_name(value: object) -> str:
-    """Return the name of a tenant or a group as a plain string, or raise ValueError. A customer may choose any text."""
+    """Return the name of a tenant or a group as a plain string, or raise ValueError. A tenant may choose any text."""
     if not isinstance(value, str):
         return validate_name(value)
     if not value:

@@ -177,7 +177,7 @@ class Sidecar:
             self._worker.promote_at = now + min(delay_ms / 1000, MAX_PROMOTION_DELAY)
 
     def _classify(self) -> None:
-        """Sort one batch of each backlog by tenant. A fetch classifies only a few messages, and busy slots none."""
+        """Classify one batch of each backlog by tenant. A fetch classifies only a few messages, and busy slots none."""
         store = self.context.store
         worker_id = self.context.worker_id
         # A stopping worker leaves new jobs in Kombu's lists, for stock workers.

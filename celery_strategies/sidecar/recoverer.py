@@ -36,7 +36,7 @@ class Recoverer:
         self._next_stock_restore = time.monotonic() + STOCK_RESTORE_INTERVAL
 
     def prune_running(self, now: float) -> Iterator[None]:
-        """Free the places in limits that no job holds, or a waiting job has kept too long. Yields between batches."""
+        """Free the permits that no job holds, or a waiting job has kept too long. Yields between batches."""
         self.next_prune = now + PRUNE_INTERVAL
         for _ in self._context.store.prune_running_in_batches(1000 * PRUNE_INTERVAL):
             yield

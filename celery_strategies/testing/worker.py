@@ -257,7 +257,7 @@ class Worker:
                 jobs.append(self._describe(delivery))
 
     def _catch_up(self) -> None:
-        """Consume any new queue, and do what a real sidecar does all the time, such as sorting jobs by tenant."""
+        """Consume any new queue, and do what a real sidecar does all the time, such as classifying jobs by tenant."""
         if (queues := self._get_queues()) != self._consumed:
             self._worker.consume_only(queues)
             self._consumed = queues

@@ -112,12 +112,12 @@ def test_a_page_costs_no_more_beside_four_times_the_tenants(app, redis, fill):  
     assert larger_size <= 1.1 * size
 
 
-@pytest.mark.parametrize("is_sorted", [True, False])
-def test_lists_and_lookups_read_no_large_bodies(app, redis, send, store, is_sorted):
+@pytest.mark.parametrize("is_classified", [True, False])
+def test_lists_and_lookups_read_no_large_bodies(app, redis, send, store, is_classified):
     store.set_queue_options("jobs", FAIR)
     for number in range(5):
         send("x" * 300_000, task_id=str(number), tenant="acme")
-    while is_sorted and store.classify("test", QueueSpec("jobs")):
+    while is_classified and store.classify("test", QueueSpec("jobs")):
         pass
     client = Client(app)
     before = redis.client.info("stats")["total_net_output_bytes"]

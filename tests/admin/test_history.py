@@ -130,8 +130,8 @@ def test_a_job_is_found_by_the_first_characters_of_its_id(client, send, make_wor
     send("kept", task_id=UUID.format(1))
     send("scheduled", task_id=UUID.format(2), countdown=600)
     make_worker().drain()
-    send("unsorted", task_id=UUID.format(3))
-    for number, name in enumerate(["kept", "scheduled", "unsorted"], 1):
+    send("unclassified", task_id=UUID.format(3))
+    for number, name in enumerate(["kept", "scheduled", "unclassified"], 1):
         assert f"work('{name}')" in command(f"explain abcd{number}")
     assert "several ids begin with abcd: abcd1000-" in command("explain abcd", 1)
     assert command("jobs list --id-prefix abc").count("abcd") == 3

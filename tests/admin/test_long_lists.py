@@ -134,10 +134,10 @@ def test_an_edit_reads_a_list_once_and_gives_the_other_jobs_no_record(app, redis
     assert [get_number(raw) for raw in reversed(redis.client.lrange("jobs", 0, -1))] == WANTED
 
 
-@pytest.mark.parametrize("disturbance", ["sort", "delete", "return"])
+@pytest.mark.parametrize("disturbance", ["classify", "delete", "return"])
 def test_an_edit_misses_nothing_while_the_list_changes(app, redis, store, disturbance):
     def disturb(changed):
-        if disturbance == "sort":
+        if disturbance == "classify":
             store.classify("test", QueueSpec("jobs"), batch_size=60)
         elif disturbance == "return":
             redis.client.rpush("jobs", build_message(1 - 3 * changed))

@@ -157,7 +157,7 @@ def test_a_rollback_removes_the_direct_queue_of_a_dead_worker(fake_worker, comma
     assert find_traces(DIRECT.name) == []
 
 
-@pytest.mark.parametrize("job", ["scheduled", "sorted", "late"])
+@pytest.mark.parametrize("job", ["scheduled", "classified", "late"])
 def test_a_direct_queue_keeps_its_jobs_for_the_next_worker(
     clock, send, make_worker, command, log, find_traces, job
 ):
@@ -165,7 +165,7 @@ def test_a_direct_queue_keeps_its_jobs_for_the_next_worker(
     if job == "scheduled":
         send("a", DIRECT, countdown=1)
         worker.drain()
-    elif job == "sorted":
+    elif job == "classified":
         send("a", DIRECT, tenant="acme")
         worker.run_sidecar()
     worker.stop()

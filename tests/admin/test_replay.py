@@ -98,7 +98,7 @@ def test_slots_that_do_not_divide_evenly_follow_the_weights():
     assert round(run_time / 50) == 14
 
 
-def test_a_log_may_be_compressed_unsorted_and_have_weights_and_other_columns(tmp_path):
+def test_a_log_may_be_compressed_unclassified_and_have_weights_and_other_columns(tmp_path):
     path = tmp_path / "log.csv.gz"
     path.write_bytes(gzip.compress(b"task,run_s,tenant,submit_s,weight\nx,2,a,5.5,3\ny,0,,1,\n"))
     assert read_log(path) == [LoggedJob(1, "", 0, 1), LoggedJob(5.5, "a", 2, 3)]

@@ -106,7 +106,7 @@ def test_a_tenants_backlog_reads_a_bounded_number_of_new_messages(queues, redis,
     send("a", tenant="acme")
     redis.client.lpush("jobs", *redis.client.lrange("jobs", 0, -1) * 2999)
     backlog = queues.get_backlog("jobs", "acme")
-    assert backlog.queued + backlog.unsorted == queues.get_backlog("jobs").total == 3000
+    assert backlog.queued + backlog.unclassified == queues.get_backlog("jobs").total == 3000
     assert backlog.queued <= 1024
 
 
@@ -267,13 +267,13 @@ def test_a_search_writes_nothing(queues, redis, send):
     assert redis.client.keys("strategies:*") == []
 
 
-@pytest.mark.parametrize("sorted_jobs", [0, 3, 6], ids=["new", "half sorted", "sorted"])
-def test_a_position_counts_only_the_jobs_of_its_tenant(queues, make_worker, send, sorted_jobs):
+@pytest.mark.parametrize("classified_jobs", [0, 3, 6], ids=["new", "half classified", "classified"])
+def test_a_position_counts_only_the_jobs_of_its_tenant(queues, make_worker, send, classified_jobs):
     worker = make_worker(strategies_fair_share=True)
     jobs = [("b1", 0), ("a3", 3), ("a1", 0), ("b2", 0), ("a4", 3), ("a2", 0)]
     for number, (name, priority) in enumerate(jobs, 1):
         send(name, tenant=name[0], task_id=name, priority=priority)
-        if number == sorted_jobs:
+        if number == classified_jobs:
             worker.run_sidecar()
     assert {name: queues.get_position(name) for name, _ in jobs} == {
         name: int(name[1]) for name, _ in jobs

@@ -218,7 +218,7 @@ class RedisBroker:
     def __init__(self, deployment: Deployment, fleet: Fleet, clock: Clock) -> None:
         self._deployment, self._fleet, self._clock = deployment, fleet, clock
         self._origin = clock.time() - deployment.jobs[0].published_at
-        self._unsorted = set[str]()
+        self._unclassified = set[str]()
         self._slots = []
         for number, (queues, count) in enumerate(deployment.workers):
             info = WorkerInfo(f"w{number}", queues=queues, slots=count, lease=10**6)
@@ -237,11 +237,11 @@ class RedisBroker:
         if plan.concurrency:
             message["headers"]["fair_concurrency"] = plan.concurrency
         self._fleet.client.lpush(KEYS.kombu_list(job.queue, 0), json.dumps(message))
-        self._unsorted.add(job.queue)
+        self._unclassified.add(job.queue)
 
     def fetch(self, worker: int, slot: int) -> int | None:
-        while self._unsorted:
-            self._fleet.classify(self._unsorted.pop())
+        while self._unclassified:
+            self._fleet.classify(self._unclassified.pop())
         name = self._slots[worker][slot].fetch()
         return None if name is None else int(name)
 

@@ -61,8 +61,8 @@ class PreemptionModel:
             assert may_be_needless or yields_for in possible, (
                 f"{job} yields, but nothing in {yields_for} goes first"
             )
-            needs_place = yields_for == job.queue and self._fills_queue(job)
-            assert needs_place or not has_free_slot, f"{job} yields beside a free slot"
+            needs_permit = yields_for == job.queue and self._fills_queue(job)
+            assert needs_permit or not has_free_slot, f"{job} yields beside a free slot"
             assert yields_for not in claimed, f"{job} yields, but another slot is being vacated"
             self._claims[yields_for] = Claim(worker, slot, worker.last_fetches[slot], now)
         elif certain and not may_miss:

@@ -370,7 +370,9 @@ class Simulation:
         for tenant in {job.tenant for job in model.select(State.QUEUED) if job.tenant}:
             key = self.store.keys.limit(LimitId.for_tenant(None, tenant))
             kept_for, until = execute("HMGET", key, "kept_for", "kept_until")
-            assert float(until or 0) <= model.now + 100, f"the place of {tenant} idles for too long"
+            assert float(until or 0) <= model.now + 100, (
+                f"the permit of {tenant} idles for too long"
+            )
             # A fetch ends the hand-over to its own job.
             queue = kept_for.decode() if float(until or 0) > model.now else None
             if fetched and fetched.tenant == tenant and not queue:
@@ -409,7 +411,7 @@ class Simulation:
     ) -> None:
         """Note the jobs that a fetch may have passed before it found a new plan.
 
-        It sorts new messages queue by queue, and with ``priority_across_queues`` also priority by priority.
+        It classifies new messages queue by queue, and with ``priority_across_queues`` also priority by priority.
         """
         model = self.model
         for job in model.select(State.QUEUED):

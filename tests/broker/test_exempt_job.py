@@ -78,7 +78,7 @@ def test_a_further_export_leaves_the_last_slot_to_earlier_jobs(fleet, clock, exp
     assert turn_over(slots, clock, 0.1, 21) == "m" * 20 + "e"
 
 
-def test_jobs_that_are_sorted_together_keep_their_order_of_arrival(fleet, clock):
+def test_jobs_that_are_classified_together_keep_their_order_of_arrival(fleet, clock):
     slots = start_crowd(fleet, clock, "quiet*3", slots=1)
     fleet.publish("mail*3 quiet*1 mail*3 quiet*1 mail*3")
     assert turn_over(slots, clock, 1, 11) == "mmmqmmmqmmm"

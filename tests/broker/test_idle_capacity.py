@@ -27,7 +27,7 @@ FREE_JOBS_TO_RECOVER = round(CREDIT_JOBS / CREDIT_PER_FREE_JOB)
 
 
 class Worker:
-    """Slots that run jobs of one second. They sort no job while they are busy."""
+    """Slots that run jobs of one second. They classify no job while they are busy."""
 
     def __init__(self, fleet: Fleet, clock: Clock, slots: int) -> None:
         self.fleet, self.clock = fleet, clock

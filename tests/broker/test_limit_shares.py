@@ -180,7 +180,7 @@ def test_neither_limit_idles_for_a_job_that_needs_its_tenants_and_its_tasks(
     assert rule.concurrency or calls.count("a") == 3
 
 
-def test_a_concurrency_keeps_a_place_for_a_waiter_whose_workers_are_busy(fleet, clock):
+def test_a_concurrency_keeps_a_permit_for_a_waiter_whose_workers_are_busy(fleet, clock):
     fleet.declare(WorkerInfo("worker", queues=QUEUES, slots=0), FAIR, FAIR)
     limit, idle, busy = TaskLimit("api", LimitRule(1)), fleet.slot("first"), fleet.slot("second")
     fleet.publish("whale*20", "first")
@@ -195,16 +195,16 @@ def test_a_concurrency_keeps_a_place_for_a_waiter_whose_workers_are_busy(fleet, 
     assert "light1" in starts
 
 
-def test_a_place_is_kept_from_the_end_of_a_long_job(fleet, clock):
-    limit, idle, busy = contest_place(fleet)
+def test_a_permit_is_kept_from_the_end_of_a_long_job(fleet, clock):
+    limit, idle, busy = contest_permit(fleet)
     assert busy.start(limit) is None
     clock.advance(60)
     assert (idle.start(limit), busy.start(limit)) == (None, "light1")
 
 
-def test_a_place_that_was_kept_in_vain_is_not_kept_again_for_two_minutes(fleet, clock):
+def test_a_permit_that_was_kept_in_vain_is_not_kept_again_for_two_minutes(fleet, clock):
     """The workers of the second queue have a free slot every 12 s."""
-    limit, idle, busy = contest_place(fleet)
+    limit, idle, busy = contest_permit(fleet)
     idle_seconds = []
     for second in range(156):
         fleet.store.promote_scheduled(QUEUES)
@@ -216,14 +216,14 @@ def test_a_place_that_was_kept_in_vain_is_not_kept_again_for_two_minutes(fleet, 
     assert idle_seconds == [*range(10), *range(132, 142)]
 
 
-def test_no_place_is_kept_for_a_job_that_is_gone(fleet):
-    limit, idle, busy = contest_place(fleet)
+def test_no_permit_is_kept_for_a_job_that_is_gone(fleet):
+    limit, idle, busy = contest_permit(fleet)
     assert busy.start(limit) is None
     fleet.store.purge("second")
     assert idle.start(limit)
 
 
-def contest_place(fleet):
+def contest_permit(fleet):
     """Let a whale hold a limit of one job, and overtake a light tenant whose workers are busy."""
     fleet.declare(WorkerInfo("worker", queues=QUEUES, slots=0), FAIR, FAIR)
     limit, idle, busy = TaskLimit("api", LimitRule(1)), fleet.slot("first"), fleet.slot("second")

@@ -213,7 +213,7 @@ def test_every_job_runs_after_a_key_was_deleted(fleet: Fleet, key: str):
     assert not fleet.client.exists(KEYS.subqueues("jobs", 0), KEYS.loads("jobs", 0))
 
 
-def test_short_jobs_keep_the_place_in_a_task_limit_that_a_long_job_has_left(fleet: Fleet):
+def test_short_jobs_keep_the_permit_of_a_task_limit_that_a_long_job_has_left(fleet: Fleet):
     limit, slots = TaskLimit("crm", LimitRule(3)), [fleet.slot() for _ in range(4)]
     fleet.publish("hog*9")
     assert [slot.start(limit) for slot in slots] == ["hog1", "hog2", "hog3", None]

@@ -128,13 +128,15 @@ def count_commands(fleet: Fleet, name: str) -> int:
 
 
 @pytest.mark.parametrize("priority", [0, 5])
-@pytest.mark.parametrize(("jobs", "is_sorted"), [("a*1", False), ("a*1 b*1", True)])
-def test_only_a_job_with_a_rival_passes_through_a_subqueue(fleet: Fleet, priority, jobs, is_sorted):
+@pytest.mark.parametrize(("jobs", "is_classified"), [("a*1", False), ("a*1 b*1", True)])
+def test_only_a_job_with_a_rival_passes_through_a_subqueue(
+    fleet: Fleet, priority, jobs, is_classified
+):
     fleet.store.set_queue_options("jobs", FAIR)
     fleet.publish(jobs, priority=priority)
     fleet.client.config_resetstat()
     assert fleet.fetch() == "a1"
-    assert count_commands(fleet, "zpopmin") == is_sorted
+    assert count_commands(fleet, "zpopmin") == is_classified
 
 
 def test_one_command_finds_that_all_queues_are_empty(fleet: Fleet):

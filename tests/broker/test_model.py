@@ -522,9 +522,9 @@ class RandomRun(LongJobSimulation):
         return found
 
     def sort_for_command(self) -> None:
-        """Sort the first jobs of Kombu's list without the workers' lease. That does not change their order."""
+        """Classify the first jobs of Kombu's list without the workers' lease. That does not change their order."""
         queue = self.random.choice(self.queues)
-        self.log("sort for a command", queue.name)
+        self.log("classify for a command", queue.name)
         self.store.loses_next_reply = self.chance(0.2)
         assert self.store.classify(None, queue, self.random.randint(1, 6)) is not None
         self.store.loses_next_reply = False
@@ -644,7 +644,7 @@ class RandomRun(LongJobSimulation):
         self.store.return_jobs()
         queued = self.model.select(State.QUEUED, queue)
         jobs = [job for job in queued if job.eta <= self.model.now and not job.saved_state]
-        # These stay unless the backlog is older. The model does not follow which jobs have been sorted or fetched.
+        # These stay unless the backlog is older. The model does not follow which jobs have been classified or fetched.
         undecided = [job for job in jobs if job.eta and self.was_scheduled(job)]
         deleted = self.store.purge_backlog(queue, batch_size=self.random.randint(1, 3))
         left = {name for name, _ in self.store.take_snapshot().messages}

@@ -1,4 +1,4 @@
-"""A backlog that fits into Redis still fits when workers have sorted it, and is served as on any other server."""
+"""A backlog that fits into Redis still fits when workers have classified it, and is served as on any other server."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def schedule_all(fleet: Fleet):
 
 
 @pytest.mark.parametrize("policy", ["noeviction", "volatile-lru", "allkeys-lru"])
-def test_sorting_frees_memory_and_lets_a_quiet_tenant_pass(fleet: Fleet, flood, policy):
+def test_classifying_frees_memory_and_lets_a_quiet_tenant_pass(fleet: Fleet, flood, policy):
     fleet.client.config_set("maxmemory-policy", policy)
     flood(0.95, "abcde")
     fleet.publish("quiet*1", "a")
@@ -124,7 +124,7 @@ def flood_from_another_language(fleet: Fleet):
     return flood
 
 
-def test_messages_that_sorting_would_double_wait_for_room(
+def test_messages_that_classifying_would_double_wait_for_room(
     fleet: Fleet, flood_from_another_language
 ):
     names = flood_from_another_language(0.78)
@@ -138,7 +138,7 @@ def test_messages_that_sorting_would_double_wait_for_room(
     assert not fleet.client.exists("jobs")
 
 
-def test_messages_that_grow_a_little_are_sorted_for_longer(fleet: Fleet, flood):
+def test_messages_that_grow_a_little_are_classified_for_longer(fleet: Fleet, flood):
     fleet.store.set_queue_options("jobs", FAIR)
     flood(0.94, argsrepr="x" * 8500)
     fleet.classify()
@@ -147,7 +147,9 @@ def test_messages_that_grow_a_little_are_sorted_for_longer(fleet: Fleet, flood):
 
 
 @pytest.mark.parametrize("kind", ["large", "with a shadow name", "from another language"])
-def test_odd_messages_do_not_hold_up_the_sorting_of_a_flood(fleet: Fleet, flood, build_job, kind):
+def test_odd_messages_do_not_hold_up_the_classifying_of_a_flood(
+    fleet: Fleet, flood, build_job, kind
+):
     odd_messages = {
         "large": [build_job(argsrepr="x" * 8500) for _ in range(5)],
         "with a shadow name": [build_job(shadow="other") for _ in range(5)],
@@ -320,7 +322,7 @@ def test_doctor_leaves_room_and_says_what_it_has_not_checked(app, fleet: Fleet, 
     assert fleet.client.info("memory")["used_memory_scripts"] - before < 100_000
 
 
-def test_an_ordered_retry_keeps_its_place_before_the_backlog(fleet: Fleet, flood, build_job):
+def test_an_ordered_retry_keeps_its_position_before_the_backlog(fleet: Fleet, flood, build_job):
     fleet.store.set_queue_options("jobs", QueueOptions(single_active=True))
     flood(0.85)
     slot = fleet.slot()

@@ -83,7 +83,7 @@ def test_the_queues_of_a_tenant_at_its_limit_take_turns_if_they_have_free_slots(
     assert min(starts[queue] for queue in QUEUES) >= 2
 
 
-def test_a_tenant_keeps_no_place_for_a_queue_without_a_free_slot(fleet):
+def test_a_tenant_keeps_no_permit_for_a_queue_without_a_free_slot(fleet):
     fill(fleet, LimitRule(1))
     assert fetch_each(fleet) == "a1 . ."
     fleet.publish("b*1 c*1 d*1", "mail")

@@ -67,14 +67,14 @@ def test_every_phrase_is_one_that_this_release_of_celery_writes(app, fleet: Flee
     assert set(codes) == {*PHRASES, "@"}
 
 
-@pytest.mark.parametrize("how", ["sorted", "scheduled", "throttled", "failed"])
+@pytest.mark.parametrize("how", ["classified", "scheduled", "throttled", "failed"])
 def test_a_small_message_shrinks_to_less_than_half_however_it_comes_to_be_kept(
     app, fleet: Fleet, how
 ):
     task_id = app.send_task("work", ["a"]).id
     message = fleet.client.lindex("jobs", 0)
     slot = fleet.slot()
-    if how == "sorted":
+    if how == "classified":
         fleet.store.set_queue_options("jobs", FAIR)
         fleet.classify()
     elif how == "throttled":
@@ -128,7 +128,7 @@ def test_every_kind_of_message_leaves_as_it_has_arrived(
         assert fleet.store.connection.execute("LRANGE", "jobs", 0, -1) == published
 
 
-@pytest.mark.parametrize("countdown", [None, 60], ids=["sorted", "scheduled"])
+@pytest.mark.parametrize("countdown", [None, 60], ids=["classified", "scheduled"])
 @pytest.mark.parametrize(
     "damage",
     [

@@ -119,7 +119,7 @@ def test_a_job_that_resumes_counts_toward_a_concurrency_but_not_toward_a_rate():
 
 
 @pytest.mark.parametrize("to", [1, 2])
-def test_a_job_keeps_its_place_in_a_task_limit_between_two_slices(to):
+def test_a_job_keeps_its_permit_of_a_task_limit_between_two_slices(to):
     history = Slices({"task": "limited"}, limit=Limit("task", to=to))
     history.slice(0, [1], "yield").slice(0.4, [2, 3], "end")
     history.publish("b", task="limited").run("b", 0.2, 0.3)

@@ -39,12 +39,12 @@ def test_a_list_counts_the_jobs_that_meet_the_other_conditions(documents, comman
         assert "Left out" not in command(f"jobs list --arguments 4711 {other}")
 
 
-@pytest.mark.parametrize("is_sorted", [False, True])
+@pytest.mark.parametrize("is_classified", [False, True])
 @pytest.mark.parametrize("verb", ["cancel", "delete", "run-now", "move --to other --create"])
 def test_a_change_its_question_and_its_dry_run_count_them(
-    documents, command, store, fake_worker, verb, is_sorted
+    documents, command, store, fake_worker, verb, is_classified
 ):
-    if is_sorted:
+    if is_classified:
         fake_worker()
         store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
     line = f"jobs {verb} --arguments 4711"

@@ -139,7 +139,7 @@ def test_the_trial_the_switch_and_a_rollback_run_each_job_once(runner, server, t
         wait_until(lambda: long_jobs <= {*get_started("trial")}, "the long jobs run")
         wait_until(
             lambda: client.get_snapshot().queues["trial"].hidden_from_stock_workers >= 10,
-            "a backlog is sorted by tenant",
+            "a backlog is classified by tenant",
         )
     backlog = set(read("sent"))
     find_worker("trial").terminate()

@@ -233,7 +233,7 @@ def test_the_command_that_doctor_names_makes_room_in_a_redis_with_results(
     command("pause --queue jobs")
     send("small", tenant="minnow")
     send(" ".join(["x" * 10_000] * 300), tenant=tenant)
-    wait_until(lambda: not server.client.llen("jobs"), "the backlog is sorted by tenant")
+    wait_until(lambda: not server.client.llen("jobs"), "the backlog is classified by tenant")
     app.tasks["add"].apply_async((1, 2), queue="other", task_id="stuck")
     server.client.config_set("maxmemory", server.client.info("memory")["used_memory"] - 1_000_000)
     start_worker("other", wait=False).wait_for_line("`celery strategies jobs cancel`")

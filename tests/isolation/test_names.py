@@ -68,12 +68,12 @@ def test_the_client_takes_the_name_or_its_alias(app, redis, export, make_worker,
     client, worker = Client(app), make_worker()
     export.delay(name)
     assert json.loads(redis.client.lindex("jobs", 0))["headers"]["fair_key"] == name
-    [unsorted] = client.list_jobs().jobs
+    [unclassified] = client.list_jobs().jobs
     client.pause(tenant=name)
     export.delay("acme")
     worker.drain()
     assert seen == ["acme"]
-    assert client.get_backlog("jobs", tenant=unsorted.tenant).total == 1
+    assert client.get_backlog("jobs", tenant=unclassified.tenant).total == 1
     assert client.cancel(JobSelector(tenant=name)).changed == 1
 
 

@@ -110,7 +110,7 @@ def _leave_jobs(app: Celery, client: Client, worker: InProcessWorker, clock: Clo
 
     # These stay in Kombu's lists.
     publish(app, "bolt-3", tenant="bolt")
-    publish(app, "low-unsorted", tenant="bolt", priority=9)
+    publish(app, "low-unclassified", tenant="bolt", priority=9)
 
 
 def _leave_group(app: Celery, worker: InProcessWorker) -> None:

@@ -30,7 +30,7 @@ STATES = {
     "ordered-1": "running",
 }
 #: In the order in which they must run.
-BOLT_JOBS = ["bolt-1", "bolt-2", "bolt-3", "low", "low-unsorted"]
+BOLT_JOBS = ["bolt-1", "bolt-2", "bolt-3", "low", "low-unclassified"]
 
 
 @pytest.fixture(params=sorted(SAMPLES.glob("*.json")), ids=lambda path: path.stem)

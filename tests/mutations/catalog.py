@@ -40,7 +40,7 @@ MUTATIONS = {
         "broker/lua/finished/_history.lua", "holdings.remove(job)"
     ),
     "waiting-message-stays-unpacked": Mutation("broker/lua/jobs/_jobs.lua", "job.unpacked = true"),
-    "lone-job-overtakes-sorted-ones": Mutation(
+    "lone-job-overtakes-classified-ones": Mutation(
         "broker/lua/delivery/_dequeue.lua",
         "length == 1 and not queues.has_subqueues(queue, priorities)",
         "length == 1",

@@ -91,7 +91,7 @@ def test_flower_counts_only_the_jobs_in_kombus_lists(
     start_worker(strategies_fair_share=True)
     send("running waiting", "jobs", "work", 600, tenant="acme")
     log.wait(1)
-    wait_until(lambda: not redis.client.llen("jobs"), "the backlog is sorted by tenant")
+    wait_until(lambda: not redis.client.llen("jobs"), "the backlog is classified by tenant")
     flower = Flower(port)
     queues = wait_until(
         lambda: flower.get("workers?refresh=1") and flower.get("queues/length")["active_queues"]

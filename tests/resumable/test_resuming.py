@@ -659,12 +659,12 @@ def test_a_job_does_not_yield_once_its_lock_has_run_out(task, make_worker):
     assert run_with_a_yield_at_each_checkpoint(worker) == 1
 
 
-# No job waits with a place that another could use
+# No job waits with a permit that another could use
 
 
 @pytest.fixture
 def park(app, make_worker):
-    """Let the job ``a`` yield with a place in some limits, and publish ``b`` of another task to the queue ``high``."""
+    """Let the job ``a`` yield with a permit of some limits, and publish ``b`` of another task to the queue ``high``."""
 
     def define(name, limits):
         def sync():
@@ -736,7 +736,7 @@ def test_a_job_keeps_its_lock_from_one_that_is_paused_too(park, clock, make_work
     assert "".join(order) == "aaabbb"
 
 
-def test_a_job_that_has_lost_only_a_place_among_several_resumes(park, clock, make_worker, command):
+def test_a_job_that_has_lost_only_a_permit_among_several_resumes(park, clock, make_worker, command):
     order = park(limit(to=2, name="api"), limit(to=1, key=lambda: "account"))
     command("set-limit --task api --to 1")
     pass_time(make_worker("high"), clock, 20)

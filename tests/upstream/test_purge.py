@@ -207,7 +207,7 @@ def test_a_job_with_an_eta_stays_if_it_is_not_due_or_a_slot_has_scheduled_it(
     send("due", countdown=1)
     send("busy", "jobs", "work", 1)
     worker.drain()
-    for name in ("sorted", "new"):
+    for name in ("classified", "new"):
         worker.run_sidecar()
         send("flood", tenant="acme")
         send(name, countdown=5, tenant="acme")
@@ -218,7 +218,7 @@ def test_a_job_with_an_eta_stays_if_it_is_not_due_or_a_slot_has_scheduled_it(
     REMOVALS[removal](app)
     worker.finish()
     worker.run_for(clock, 4)
-    assert log.read() == ["busy", "due", "seen", "sorted", "new"]
+    assert log.read() == ["busy", "due", "seen", "classified", "new"]
 
 
 @pytest.mark.parametrize("tenants", [0, 1, 150])

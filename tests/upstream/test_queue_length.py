@@ -24,7 +24,7 @@ CALLS = {
     params=[{}, {"sep": ":", "global_keyprefix": "app:"}], ids=["default", "custom names"]
 )
 def backlog(request, app, send, make_worker):
-    """Leave one job each that is throttled, sorted by tenant, and scheduled. Kombu's lists are empty."""
+    """Leave one job each that is throttled, classified by tenant, and scheduled. Kombu's lists are empty."""
     setup(app)
     app.conf.update(
         broker_transport_options=request.param,
@@ -34,7 +34,7 @@ def backlog(request, app, send, make_worker):
     app.tasks["rated"].rate_limit = "1/h"
     worker = make_worker()
     send("first throttled", task="rated")
-    send("second sorted", tenant="acme")
+    send("second classified", tenant="acme")
     send("scheduled", countdown=3600)
     worker.drain()
     return worker

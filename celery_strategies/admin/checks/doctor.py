@@ -357,7 +357,7 @@ def _check_lost_jobs(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iter
 
 
 def _estimate_backlogs(store: PartitionStore, queue: Queue) -> Counter[str]:
-    """Return each tenant's backlog. The jobs that no worker has sorted yet are sampled."""
+    """Return each tenant's backlog. The jobs that no worker has classified yet are sampled."""
     tenants = Counter({name: tenant.backlog for name, tenant in queue.tenants.items() if name})
     for job_list in queue.kombu_lists:
         step = math.ceil(job_list.length / SAMPLE_SIZE)

@@ -267,22 +267,22 @@ class Operation:
 def _iter_editable(part: StoreSearch, queue: str) -> Iterator[list[Job]]:
     """Yield batches of a queue's selected waiting jobs, also of those that workers move meanwhile."""
     has_tenants = part.get_options(queue).tenant_header
-    is_sorted = has_tenants and part.has_consumers(queue) and _sort_by_tenant(part, queue)
-    had_unsorted = not is_sorted and part.get_kombu_lists(queue)
+    is_classified = has_tenants and part.has_consumers(queue) and _classify_backlog(part, queue)
+    had_unclassified = not is_classified and part.get_kombu_lists(queue)
     yield from part.iter_lists(queue, part.iter_subqueues(queue))
-    if had_unsorted:
+    if had_unclassified:
         yield from part.iter_lists(queue, part.get_kombu_lists(queue))
-        # Meanwhile, workers may have throttled some of those jobs, or begun to sort them.
+        # Meanwhile, workers may have throttled some of those jobs, or begun to classify them.
         yield from part.iter_lists(queue, part.iter_subqueues(queue))
     yield from part.iter_set(queue, JobState.SCHEDULED, earliest_first=True)
     yield from part.iter_set_aside(queue)
 
 
-def _sort_by_tenant(part: StoreSearch, queue: str) -> bool:
+def _classify_backlog(part: StoreSearch, queue: str) -> bool:
     """Do now what a queue's workers would do during a search.
 
     Returns:
-        False if the sorting has stopped early. Either Redis lacks the room, or a worker has sorted the rest.
+        False if this has stopped early. Either Redis lacks the room, or a worker has classified the rest.
     """
     is_complete = True
     for job_list in part.get_kombu_lists(queue):

@@ -169,7 +169,7 @@ class Target(NamedTuple):
 
     @classmethod
     def parse_for_limit(cls, *, each_tenant: object = False, **names: object) -> Target:
-        """Like :meth:`parse`, but also for the default of all tenants. No name that a customer chooses selects that."""
+        """Like :meth:`parse`, but also for the default of all tenants. No name that a tenant chooses selects that."""
         if names.get("tenant") == ALL_TENANTS:
             raise ValueError(
                 "tenant = '*': pass each_tenant=True for the default of all tenants, "
@@ -208,7 +208,7 @@ class Target(NamedTuple):
 def normalize_tenant(name: str) -> str:
     """Return the name under which Redis knows a tenant. ``lua/base/_messages.lua`` has the Lua side.
 
-    Customers may choose their names. One that would be too long for a key, has a separator, or is the wildcard gets an
+    Tenants may choose their names. One that would be too long for a key, has a separator, or is the wildcard gets an
     *alias* of its first letters and a digest, such as ``acme_~5ac6b1...``. So limits apply to it as to any other.
     """
     name = replace_surrogates(name)

@@ -25,13 +25,13 @@ class Backlog(NamedTuple):
         queued: The jobs that wait for a slot, a limit, the end of a pause, or an earlier job of their sequence. A job
             with an ETA is one of them until a worker has set it aside.
         scheduled: The jobs that wait for their ETA or their retry, or are debounced.
-        unsorted: For a tenant, the new messages that were not looked at, and so may be anybody's. It is 0 unless over
-            1,000 messages, or 1 MB of them, wait for a worker to sort them by tenant.
+        unclassified: For a tenant, the new messages that were not looked at, and so may be anybody's. It is 0 unless
+            over 1,000 messages, or 1 MB of them, wait for a worker to classify them by tenant.
     """
 
     queued: int
     scheduled: int
-    unsorted: int = 0
+    unclassified: int = 0
 
     @property
     def total(self) -> int:

@@ -34,9 +34,9 @@ class Edit(NamedTuple):
     #: Let a throttled job's ordered sequence wait as if the job were still there, or until ``end_holds``.
     holds: bool = False
 
-    def move_forward(self, places: int) -> Edit:
+    def move_forward(self, positions: int) -> Edit:
         """Return this edit for a message that has fewer others before it by now. That saves Redis a search."""
-        return self._replace(job=self.job._replace(jobs_ahead=self.job.jobs_ahead - places))
+        return self._replace(job=self.job._replace(jobs_ahead=self.job.jobs_ahead - positions))
 
     def identify(self) -> tuple[Argument | None, ...]:
         """Return the arguments with which ``_edits.lua`` finds the job."""

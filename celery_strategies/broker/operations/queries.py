@@ -257,7 +257,7 @@ def count_revokes(store: Store) -> int:
 
 
 def is_classifying(store: Store, queues: Sequence[str]) -> bool:
-    """Return whether a worker is sorting a backlog of any of these queues by tenant."""
+    """Return whether a worker is classifying a backlog of any of these queues by tenant."""
     return any(
         execute_batched(store, [("EXISTS", store.keys.classifier(queue)) for queue in queues])
     )

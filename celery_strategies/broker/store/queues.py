@@ -95,7 +95,7 @@ class QueueOperations(BaseStore):
     def count_unfinished(self, queues: Iterable[QueueSpec], tenant: str, header: str) -> int | None:
         """Count a tenant's waiting and running jobs at one instant, so that none can hide by changing its queue.
 
-        Returns None if too many messages are not yet sorted by tenant.
+        Returns None if too many messages are not yet classified by tenant.
         """
         arguments = encode_queues(tuple(queues))
         queued, scheduled, unread, running = self.run_script(

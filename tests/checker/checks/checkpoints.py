@@ -210,7 +210,7 @@ def check_permits(history: History) -> Iterator[Violation]:
             and len(holders) >= limit.to
             and any(each.end < run.start for each in holders)
         ):
-            message = f"{run.job.id} took the place of a job that had yielded"
+            message = f"{run.job.id} took the permit of a job that had yielded"
             yield Violation("G5 slices", message, (run.job.id, *(each.job.id for each in holders)))
 
 

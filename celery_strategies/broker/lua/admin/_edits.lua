@@ -13,7 +13,7 @@ local MAX_RETURNED = 1000
 
 -- Overwrite a message in one of Kombu's lists, and return whether it was there. The caller has seen it behind `ahead`
 -- others. `this_call.edited_lists` has for each list:
---   shift   by how many places the last message had moved forward, as the next one probably has too
+--   shift   by how many positions the last message had moved forward, as the next one probably has too
 --   count   the number of placeholders
 --   ahead   the number of messages before the last one
 local function take_message(list, ahead, message)

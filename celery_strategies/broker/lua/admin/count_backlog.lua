@@ -12,7 +12,7 @@ local subqueues = require_lazily('subqueues')
 
 local tenant = ARGV[2]
 local default_header = ARGV[3]
--- For each queue. Workers sort new messages by tenant within moments, so more are rarely left.
+-- For each queue. Workers classify new messages by tenant within moments, so more are rarely left.
 local MAX_READ = 1000
 local READ_SIZE = 32
 
@@ -30,7 +30,7 @@ local function count_all(queue, priorities)
 end
 
 -- Add the tenant's messages in Kombu's lists of a queue to the counts.
-local function count_unsorted(queue, priorities)
+local function count_unclassified(queue, priorities)
   local options = { tenant_header = (queues.get_options(queue) or {}).tenant_header or default_header }
   local read = 0
   for priority in priorities:gmatch('%d') do
@@ -54,7 +54,7 @@ local function count_unsorted(queue, priorities)
 end
 
 -- Add the tenant's other waiting jobs in a queue to the counts.
-local function count_sorted(queue)
+local function count_classified(queue)
   for priority = 0, constants.LAST_PRIORITY do
     queued = queued + subqueues.count_tenant(queue, priority, tenant)
   end
@@ -66,8 +66,8 @@ for i = 4, #ARGV, 2 do
   if tenant == '' then
     count_all(ARGV[i], ARGV[i + 1])
   else
-    count_unsorted(ARGV[i], ARGV[i + 1])
-    count_sorted(ARGV[i])
+    count_unclassified(ARGV[i], ARGV[i + 1])
+    count_classified(ARGV[i])
   end
 end
 return { queued, scheduled, unread, tenant == '' and 0 or running.count(ids.overall_limit(tenant)) }

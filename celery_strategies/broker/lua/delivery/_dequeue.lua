@@ -12,9 +12,9 @@ local wait_lists = require_lazily('wait_lists')
 
 local dequeue = {}
 
--- A fetch sorts a list of up to this many messages completely.
+-- A fetch classifies a list of up to this many messages completely.
 local SMALL_BACKLOG = 100
--- How many messages it sorts of a longer one. It leaves the rest to the sidecar.
+-- How many messages it classifies of a longer one. It leaves the rest to the sidecar.
 local MIN_CLASSIFIED = 10
 
 -- How many subqueues one call may block. A new limit may apply to thousands; the next fetch continues.
@@ -130,7 +130,7 @@ local function check_turn(turn, options, only_looks)
     -- Unblocked subqueues go first, because other tenants wait behind them for their task limits.
     block(queue, priority, unblocked or subqueue, exhausted)
     if throttled_by and tenant ~= ids.NO_TENANT and wait_lists.is_lagging(queue, priority, subqueue) then
-      limits.keep_place(throttled_by, queue, exhausted)
+      limits.keep_permit(throttled_by, queue, exhausted)
     end
   elseif not throttled_by and subqueues.is_sequence_blocked(queue, priority, tenant, options) then
     fair_share.block(queue, priority, tenant)
@@ -238,7 +238,7 @@ local function find_lone_job(queue, priorities, lists)
   end
 end
 
--- If a queue has only one job, and that may start, pop it without sorting it. Most jobs of a fleet with idle slots take
+-- If a queue has only one job, and that may start, pop it without classifying it. With idle slots, most jobs take
 -- this path. It must leave Redis as classify_new() and pop_eligible() would. Returns what pop_next() does.
 local function pop_lone_job(queue, priorities, lists, options, tag)
   local priority, list = find_lone_job(queue, priorities, lists)

@@ -17,9 +17,9 @@ local RATE_TOLERANCE_MS = 100
 local MAX_DEBT_MS = 3650 * clock.DAY_MS
 -- For how long a keyed limit's hash outlasts its rate or pause, so that a key in steady use keeps its total cost.
 local IDLE_GRACE_MS = 30000
--- For how long a free place is kept. See keep_place().
+-- For how long a free permit is kept. See keep_permit().
 local KEEP_MS = 10000
--- For how long no place is kept after one was kept in vain.
+-- For how long no permit is kept after one was kept in vain.
 local KEEP_AGAIN_MS = 120000
 -- For how long a free slot may take to fetch. See hand_over().
 local HAND_OVER_MS = 100
@@ -60,7 +60,7 @@ end
 --   is_paused     whether a pause is in the way
 --   is_imposed    whether the concurrency is an operator's
 --   is_undeclared whether this is a task limit whose rule no slot has stored, so that a part may be missing
---   concurrency, percent, is_last_place, kept_for, kept_until  see narrow()
+--   concurrency, percent, is_last_permit, kept_for, kept_until  see narrow()
 -- An overall limit needs the options of the job's queue.
 function limits.get_state(limit_id, options)
   local scope, queue = ids.parse_limit(limit_id)
@@ -81,7 +81,7 @@ function limits.get_state(limit_id, options)
   local backoff_until = tonumber(stored.backoff_until) or 0
   next_start = math.max(next_start, backoff_until > 0 and backoff_until + interval_ms * (burst - 1) or 0)
   local resumes_at = math.max(paused_until, tonumber(stored.held_until) or 0, backoff_until)
-  local kept_ms = (tonumber(stored.kept_until) or now + KEEP_MS) - now -- It is stored once the place is free.
+  local kept_ms = (tonumber(stored.kept_until) or now + KEEP_MS) - now -- It is stored once the permit is free.
   local available_at = math.max(next_start - interval_ms * (burst - 1), resumes_at)
   local excess = concurrency and running.count(limit_id) - concurrency
   local saturated = excess and excess >= 0
@@ -105,13 +105,13 @@ function limits.get_state(limit_id, options)
     is_undeclared = scope == 'task' and not declared,
     concurrency = concurrency,
     percent = rule.percent,
-    is_last_place = excess == -1,
+    is_last_permit = excess == -1,
     kept_for = kept_ms > 0 and kept_ms <= KEEP_MS and stored.kept_for,
     kept_until = now + kept_ms,
   }
 end
 
--- Return a result of get_state() as it applies in a queue. A limit's last place may be kept for another queue. An
+-- Return a result of get_state() as it applies in a queue. A limit's last permit may be kept for another queue. An
 -- overall percentage also holds for the queue's own slots, or a tenant could fill the workers that serve only this one.
 local function narrow(state, limit_id, queue)
   local scope, _, tenant = ids.parse_limit(limit_id)
@@ -122,7 +122,7 @@ local function narrow(state, limit_id, queue)
       return setmetatable({ has_capacity = false, saturated = true, is_exceeded = excess > 0 }, { __index = state })
     end
   end
-  if state.has_capacity and state.is_last_place and (state.kept_for or queue) ~= queue then
+  if state.has_capacity and state.is_last_permit and (state.kept_for or queue) ~= queue then
     return setmetatable({ has_capacity = false, is_kept = true, available_at = state.kept_until }, { __index = state })
   end
   return state
@@ -197,9 +197,9 @@ function limits.refund(limit_id, units, options)
   limits.mark_changed(limit_id)
 end
 
--- Keep the place that a tenant has freed in its overall limit for another of its queues. Otherwise the slot that has
--- freed the place would always take it again, because it fetches in the same call. The place goes to the queue in which
--- the tenant has waited longest, among those in which it runs nothing and that have a free slot.
+-- Keep the permit that a tenant has freed in its overall limit for another of its queues. Otherwise the slot that has
+-- freed the permit would always take it again, because it fetches in the same call. The permit goes to the queue in
+-- which the tenant has waited longest, among those in which it runs nothing and that have a free slot.
 local function hand_over(limit_id, tenant, freed_in)
   local earliest = math.huge
   for _, queue in ipairs(call('SMEMBERS', keys.blocked_queues(limit_id))) do
@@ -235,9 +235,9 @@ end
 -- Help a job that lags on the wait list of the task limit `limit_id`, and that a fetch has had to block again.
 -- `exhausted` is the limit that had no capacity:
 --   its tenant's limit  The job gets a head start on the task limit: see wait_lists.give_head_start().
---   the task limit      The next free place is kept for the job's queue. Otherwise the tenants of queues with free
---                       slots would take every place.
-function limits.keep_place(limit_id, queue, exhausted)
+--   the task limit      The next free permit is kept for the job's queue. Otherwise the tenants of queues with free
+--                       slots would take every permit.
+function limits.keep_permit(limit_id, queue, exhausted)
   local key = keys.limit(limit_id)
   local state = limits.get_state(limit_id)
   local was_in_vain = math.abs(clock.now_ms - (call('HGET', key, 'kept_until') or 0)) < KEEP_AGAIN_MS

@@ -1,4 +1,4 @@
--- A job that has stopped halfway keeps its permits, the places that it has in the concurrency of its task limits.
+-- A job that has stopped halfway keeps the permits that it has from the concurrency of its task limits.
 -- Otherwise another job could run between two parts of a job under limit(to=1).
 --
 -- Such a job waits in a subqueue of its own, which owns the permits. However the job leaves that subqueue, by a fetch,
@@ -108,7 +108,7 @@ local function is_held_back(queue, tenant)
   return call('EXISTS', keys.consumers(queue)) == 0
 end
 
--- Return whether a job that is not held back waits for a place in a limit.
+-- Return whether a job that is not held back waits for a permit.
 local function is_wanted(limit_id)
   local state = limits.get_state(limit_id)
   local is_contested = state.saturated and not state.is_halted

@@ -21,7 +21,7 @@ local PERIOD = 1e13
 -- The virtual time that one job costs at weight 1, and at most.
 local DEFAULT_STEP = 10080
 local MAX_STEP = 1e7
--- How many waiters with running jobs are compared for one free place.
+-- How many waiters with running jobs are compared for one free permit.
 local MAX_COMPARED = 64
 -- If no slot fetches an unblocked waiter within this time, the next one is unblocked too. A tenant that is passed over
 -- may not get a slot for hours, and must not keep the limit from the others.
@@ -209,7 +209,7 @@ function wait_lists.remove(limit_id, queue, priority, subqueue)
   end
 end
 
--- Delete the stored position of a throttled subqueue, and any place kept for it. The subqueue must be empty.
+-- Delete the stored position of a throttled subqueue, and any permit kept for it. The subqueue must be empty.
 function wait_lists.forget_position(queue, priority, subqueue)
   local tenant, limit_id = ids.parse_subqueue(subqueue)
   for _, field in ipairs({ latest_field(priority, tenant), 'kept_for' }) do

@@ -1,4 +1,4 @@
--- Give new messages their records, and sort them by tenant. Producers write only to Kombu's lists, so that stock
+-- Give new messages their records, and classify them by tenant. Producers write only to Kombu's lists, so that stock
 -- producers keep working.
 local budget = require('budget')
 local cancelled_jobs = require_lazily('cancelled_jobs')
@@ -18,7 +18,7 @@ local MAX_READ = 32
 local MAX_SMALL_BYTES = 10000
 -- Up to this size, packing one of Celery's messages saves more than its record takes.
 local MAX_SHRINKING_BYTES = 5000
--- A larger one grows by up to a tenth. It is sorted until this share of `maxmemory` is in use.
+-- A larger one grows by up to a tenth. It is classified until this share of `maxmemory` is in use.
 local MAX_SHARE_FOR_LARGE = 0.95
 
 -- Return the result of plans.read(). Loads that module only for a tenant's message that has the header.
@@ -111,7 +111,7 @@ local function add(batch, message)
   end
   job.state = models.RecordState.QUEUED
   job.subqueue = tenant
-  job.unsorted = not batch.options.tenant_header or nil
+  job.unclassified = not batch.options.tenant_header or nil
   jobs.save(job)
   local is_returning = retried_in and retried_in == ids.sequence(queue, priority, tenant)
   if is_returning and queues.keeps_order(batch.options, tenant) then
@@ -151,7 +151,7 @@ local function lacks_room(message)
   return #message > MAX_SHRINKING_BYTES and memory.get_used_share() > MAX_SHARE_FOR_LARGE
 end
 
--- Return whether the sorting of a list must stop at its nth oldest message. It stops only if the next one lacks room
+-- Return whether classifying must stop at a list's nth oldest message. It stops only if the next one lacks room
 -- too, because a single odd message must not hold up those behind it that shrink.
 local function must_put_off(list, n, message)
   local following = lacks_room(message) and commands.call_list('LINDEX', list, from_end(n + 1))
@@ -188,7 +188,7 @@ end
 -- Move up to `batch_size` of the oldest messages from Kombu's list to the back of their tenants' subqueues. A retry
 -- that returns to its job's ordered sequence goes to the front.
 --
--- Unless the batch `is_needed`, this stops at messages for which Redis lacks room, so that sorting does not fill a
+-- Unless the batch `is_needed`, this stops at messages for which Redis lacks room, so that classifying does not fill a
 -- server in which the backlog fits. Returns the number moved, and true if it has stopped for that reason.
 function classifier.classify(queue, priority, options, batch_size, is_needed)
   if batch_size <= 0 or not budget.has_remaining() then
@@ -223,7 +223,7 @@ function classifier.enqueue_due(job, for_kombu)
     subqueues.return_to_kombu(job)
   else
     budget.spend(message)
-    job.unsorted = is_plain or nil
+    job.unclassified = is_plain or nil
     job.was_scheduled = true
     subqueues.push(job, tenant, { due = not is_ordered, weight = weight })
     classifier.record_plan(tenant, envelope, options, true)
