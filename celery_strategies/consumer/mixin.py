@@ -215,7 +215,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         if is_starting:
             slot.set_phase(Phase.IDLE)
             has_worked = False
-        elif slot.table.worker.has_uncounted_jobs:
+        elif slot.table.worker.has_unreported_jobs:
             has_worked = self._report_or_deliver()
         else:
             has_worked = self._deliver_next(*self._order_queues())
@@ -296,13 +296,13 @@ class StrategyConsumerMixin(ConsumerMixin):
         """Claim and report one failed or cancelled job of the worker's queues, and return whether that was done."""
         slot = self._slot
         context = self._slot.context
-        slot.table.worker.has_uncounted_jobs = False
+        slot.table.worker.has_unreported_jobs = False
         claim_ms = int(context.settings.short_lease * 1000)
         with slot.stores.acquire() as store:
             job = store.claim_report(context.control_log.options, claim_ms)
         if job is None:
             return False
-        slot.table.worker.has_uncounted_jobs = True
+        slot.table.worker.has_unreported_jobs = True
         try:
             disposal = self._report_job(job)
         except Exception:  # The claim expires, and a slot tries again.

@@ -65,7 +65,7 @@ class WorkerState(SharedStruct):
     #: From the last heartbeat: see ``HeartbeatReply``.
     lease_id: int
     epoch: int
-    has_uncounted_jobs: bool
+    has_unreported_jobs: bool
     #: The server of the broker URL's failover list to which the main process has connected.
     server_index: int
     #: Set by the sidecar, and cleared by the main process when it has answered.

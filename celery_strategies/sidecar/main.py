@@ -245,11 +245,11 @@ class Sidecar:
             return
         work = context.store.find_pending_work(queues, context.tenant_queues)
         self._has_jobs = work.has_jobs
-        if work.has_uncounted_jobs:
-            self._worker.has_uncounted_jobs = True
+        if work.has_unreported_jobs:
+            self._worker.has_unreported_jobs = True
         # A marker may be lost, and none is set when a lock expires.
         can_wake = context.table.has_idle_slot() and not context.slot_wakeup.is_pending()
-        if can_wake and (work.has_jobs or work.has_uncounted_jobs):
+        if can_wake and (work.has_jobs or work.has_unreported_jobs):
             context.slot_wakeup.notify()
         if work.has_timers:
             self._worker.needs_promotion = True  # The worker that scheduled a job may be gone.

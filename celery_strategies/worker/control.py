@@ -264,7 +264,7 @@ class ControlHandlers:
             is_revoking.reset(token)
             if command in ("revoke", "terminate"):
                 # Otherwise the slots would start later jobs until the sidecar has seen the revoked ones.
-                self.context.table.worker.has_uncounted_jobs = True
+                self.context.table.worker.has_unreported_jobs = True
             # "hello" brings the revokes of another worker.
             if command == "hello" or not _is_builtin_inspect_command(command):
                 self.propagate_changes()

@@ -825,7 +825,7 @@ class Simulation:
                     lock.owner = None
             assert reply.locks.held == held
             work = self.store.find_pending_work([QueueSpec(name) for name in options], [])
-            assert work.has_uncounted_jobs == bool(self.unreported), "wrong unreported jobs"
+            assert work.has_unreported_jobs == bool(self.unreported), "wrong unreported jobs"
             assert not reply.problems
 
     def advance_clock(self, duration_ms: int) -> None:

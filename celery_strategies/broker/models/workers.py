@@ -119,7 +119,7 @@ class PendingWork(NamedTuple):
     #: Jobs that wait for their ETA, for a rate or a pause, or in the outbox.
     has_timers: bool
     #: Failed or cancelled jobs that Celery has not been told of.
-    has_uncounted_jobs: bool
+    has_unreported_jobs: bool
     #: Jobs in Kombu's lists or in subqueues.
     has_jobs: bool
     #: Messages in Kombu's lists, in a queue with tenants.

@@ -236,7 +236,7 @@ class SlotPool(BasePool, Generic[Handle]):
         ):
             return 0
         backlog = sum(store.count_backlog(name, priorities).queued for name, priorities in queues)
-        return self.table.count_busy() + backlog + self.table.worker.has_uncounted_jobs
+        return self.table.count_busy() + backlog + self.table.worker.has_unreported_jobs
 
     # Celery's pool interface
 
