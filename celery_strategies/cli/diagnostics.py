@@ -40,8 +40,11 @@ from celery_strategies.cli.output import (
 from celery_strategies.cli.serializers import serialize_finding
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError, suggest_name
 from celery_strategies.settings import Settings, load_settings
+from celery_strategies.settings.loader import DEFAULTS_KEY, RECOMMENDED, find_configured
 from celery_strategies.simulation.replay import LoggedJob, compare_disciplines, read_log
 from celery_strategies.simulation.strategy import simulate_strategy
+
+NO_SETTINGS_NOTE = "Note: no strategies_* setting was found, so this uses the defaults of setup(). -A names your app."
 
 
 @click.command()
@@ -132,18 +135,23 @@ def simulate(
 
     With --slots, FILE is a log from record, or any CSV file with the columns submit_s, tenant, run_s and optionally
     weight and queue. It is replayed as on stock Celery, and with fair share and the strategy. Each slot serves all
-    queues. If some queues have workers of their own, replay each such group with --queues.
+    queues. If some queues have workers of their own, replay each such group with --queues. Without -A, or if the app
+    has no strategies_* setting, FILE is replayed with the defaults of setup().
     """
     try:
         context.app.loader.import_default_modules()
     except Exception as error:  # The user's modules may need a worker's environment.
         print_line(f"Note: ranks that tasks declare may be missing: {error!r}", err=True)
     default_ranks = features.get_queue_ranks(context.app)
-    settings = load_settings(context.app.conf, strategy, ranks, default_ranks=default_ranks)
+    conf = context.app.conf
+    settings = load_settings(conf, strategy, ranks, default_ranks=default_ranks)
     if slots is not None:
         if len(backlog) > 1:
             raise click.UsageError("--slots takes one file")
-        conf = context.app.conf
+        if not find_configured(conf):
+            print_line(NO_SETTINGS_NOTE, err=True)
+            recommended = {DEFAULTS_KEY: RECOMMENDED}
+            settings = load_settings(recommended, strategy, ranks, default_ranks=default_ranks)
         prefetch = max(0, conf.worker_prefetch_multiplier - bool(conf.task_acks_late))
         _print_replay(_read_jobs(backlog[0], queues), slots, settings, prefetch, max_rows)
     elif queues:

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 import pytest
 
+from celery_strategies import setup
 from celery_strategies.errors import StrategiesError
 from celery_strategies.simulation.fair_share import FairQueue
 from celery_strategies.simulation.replay import LoggedJob, read_log, replay_log
@@ -98,7 +99,7 @@ def test_slots_that_do_not_divide_evenly_follow_the_weights():
     assert round(run_time / 50) == 14
 
 
-def test_a_log_may_be_compressed_unclassified_and_have_weights_and_other_columns(tmp_path):
+def test_a_log_may_be_compressed_unsorted_and_have_weights_and_other_columns(tmp_path):
     path = tmp_path / "log.csv.gz"
     path.write_bytes(gzip.compress(b"task,run_s,tenant,submit_s,weight\nx,2,a,5.5,3\ny,0,,1,\n"))
     assert read_log(path) == [LoggedJob(1, "", 0, 1), LoggedJob(5.5, "a", 2, 3)]
@@ -127,7 +128,8 @@ def test_an_invalid_log_is_refused_with_the_reason(tmp_path, text, message):
         read_log(path)
 
 
-def test_the_command_compares_the_waits_of_light_and_heavy_tenants(command, tmp_path):
+def test_the_command_compares_the_waits_of_light_and_heavy_tenants(app, command, tmp_path):
+    app.conf.strategies_fair_share = True
     path = tmp_path / "log.csv"
     path.write_text(HEADER + "0,hog,60\n" * 10 + "10,light,1\n" * 3)
     lines = [" ".join(line.split()) for line in command(f"simulate {path} --slots 2").splitlines()]
@@ -135,6 +137,26 @@ def test_the_command_compares_the_waits_of_light_and_heavy_tenants(command, tmp_
     assert "(1 light tenant) 3 0.5 % 290 s / 291 s 51.0 s / 52.0 s gains" in lines
     assert [line.split()[0] for line in lines[-4:-2]] == ["hog", "light"]
     assert lines[-2:] == ["1 tenant would gain, such as light.", "0 tenants would pay."]
+
+
+def test_an_app_without_our_settings_is_replayed_as_after_setup(app, command, tmp_path):
+    """``celery strategies simulate`` without ``-A`` gets such an app."""
+    path = tmp_path / "jobs.csv"
+    rows = ["0,acme,60,exports"] * 9 + [f"{second},bolt,1,mail" for second in range(1, 200)]
+    path.write_text("\n".join(["submit_s,tenant,run_s,queue", *rows]))
+    note, *table = command(f"simulate {path} --slots 2").splitlines()
+    assert "the defaults of setup()" in note
+    setup(app)
+    assert table == command(f"simulate {path} --slots 2").splitlines()
+
+
+def test_an_app_with_our_settings_is_replayed_with_them(app, command, tmp_path):
+    path = tmp_path / "jobs.csv"
+    path.write_text(HEADER + "0,acme,1")
+    app.conf.strategies_fair_share = True
+    output = command(f"simulate {path} --slots 2")
+    assert "fair share by jobs" in output
+    assert "setup()" not in output
 
 
 @pytest.mark.parametrize("arguments", ["alerts=2 -n 1", "a.csv b.csv --slots 1"])
@@ -151,7 +173,8 @@ def test_an_option_of_the_other_kind_of_simulation_is_refused(command, arguments
         ("--strategy least_busy", "52.0 s"),
     ],
 )
-def test_the_strategy_chooses_among_the_queues_of_a_log(command, tmp_path, options, wait):
+def test_the_strategy_chooses_among_the_queues_of_a_log(app, command, tmp_path, options, wait):
+    app.conf.strategies_fair_share = True
     path = tmp_path / "log.csv"
     path.write_text("submit_s,tenant,run_s,queue\n" + "0,hog,60,\n" * 10 + "10,light,1,mail\n" * 3)
     row = command(f"simulate {path} --slots 2 {options}").splitlines()[-3]
