@@ -62,15 +62,19 @@ def check_settings(
 ) -> Iterator[Finding]:
     """Check Celery's settings. *options* has the values that a worker's command line gives to some of them."""
     removal_hint = "remove it once no stock worker uses these settings"
+    # The values that ask for what the worker does anyway.
+    already_true = {
+        "worker_prefetch_multiplier": 1,
+        "ack_emulation": True,
+        "queue_order_strategy": settings.strategy,
+    }
     for name, reason in INEFFECTIVE_SETTINGS.items():
         value = options.get(name, app.conf.get(name))
-        if value not in (None, DEFAULTS.get(name)):
+        if value not in (None, DEFAULTS.get(name), already_true.get(name)):
             yield Finding.warning(
                 "compatibility", f"{name} = {value!r} has no effect: {reason}", removal_hint
             )
     transport_options = app.conf.broker_transport_options or {}
-    # The values that ask for what the worker does anyway.
-    already_true = {"ack_emulation": True, "queue_order_strategy": settings.strategy}
     for name, reason in INEFFECTIVE_TRANSPORT_OPTIONS.items():
         value = transport_options.get(name)
         if value not in (None, already_true.get(name)):

@@ -33,7 +33,7 @@ def get_messages(app, **settings):
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"worker_prefetch_multiplier": 1}, "worker_prefetch_multiplier = 1 has no effect"),
+        ({"worker_prefetch_multiplier": 8}, "worker_prefetch_multiplier = 8 has no effect"),
         (
             {"broker_transport_options": {"visibility_timeout": 60}},
             "['visibility_timeout'] = 60 has no effect",
@@ -56,6 +56,7 @@ def test_a_setting_that_behaves_differently_is_reported(app, settings, message):
 
 def test_settings_that_ask_for_what_the_worker_does_are_not_reported(app):
     app.conf.broker_transport_options = {"queue_order_strategy": "priority", "ack_emulation": True}
+    app.conf.worker_prefetch_multiplier = 1
     assert get_messages(app) == []
 
 

@@ -121,6 +121,9 @@ SETTINGS = {
     "task_default_routing_key task_publish_retry task_repr_maxlevels task_routes task_send_sent_event "
     "task_serializer": PRODUCER,
     **no_effect(INEFFECTIVE_SETTINGS),
+    "worker_prefetch_multiplier": different(
+        "No effect: slots do not prefetch. Reported at startup, unless it is 1."
+    ),
     "worker_disable_prefetch worker_enable_prefetch_count_reduction worker_pool_putlocks": NO_PREFETCH,
     "worker_autoscaler": different(
         "Your class is extended: unless it overrides `qty`, that counts the running jobs and the backlog in Redis. It "
@@ -178,7 +181,7 @@ OPTIONS = {
     "--queues": different("`strategies_strategy` decides the order of the queues."),
     "--exclude-queues": same("queues and exchanges"),
     "--include": same("the life of a child", "spawned children"),
-    "--prefetch-multiplier": different("No effect: slots do not prefetch. Reported at startup."),
+    "--prefetch-multiplier": different("As for `worker_prefetch_multiplier`."),
     "--optimization --disable-prefetch": NO_PREFETCH,
     "--hostname --detach --pidfile --uid --gid --umask --executable --without-gossip --without-mingle --beat "
     "--schedule-filename --scheduler": MAIN,
