@@ -1,4 +1,4 @@
-"""Every change to Celery, Kombu, billiard and redis-py, and every use of their private names.
+"""The process-wide changes to Celery, Kombu and billiard, and the uses of their private names.
 
 Read this folder to support a new release. ``tests/upstream`` checks the names, and ``admin/checks/versions.py`` has the
 bugs of older releases. Apart from ``patches``, the modules are divided by what they may import:
@@ -14,4 +14,12 @@ Only these subclasses override or use private names elsewhere. ``tests/upstream/
 * ``cluster/transport.py``: ``Channel`` and ``_Poller``
 * ``cluster/backend.py``: ``ClusterBackend`` and ``ResultConsumer``
 * ``cluster/nodes.py``: ``ClusterConnection``
+
+Some methods are replaced on single objects instead, and that code stays with its subject. ``patches.py`` lists it. For
+a new release of redis-py, read these three modules. They wrap its objects that Celery and Kombu have created:
+
+* ``broker/idle_connections.py``: a pool's ``get_connection`` and ``release``
+* ``broker/refusals.py``: a client's ``execute_command`` and ``pipeline``, and a pipeline's ``execute`` and
+  ``annotate_exception``. It also restores the pipeline's ``command_stack``.
+* ``broker/large_writes.py``: a connection's ``send_packed_command``
 """

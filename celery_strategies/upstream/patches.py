@@ -15,7 +15,14 @@ Overridden on single objects, which other apps do not see:
 
 * a worker's app and result backends (``execution/overrides.py``, ``worker/pools/offload.py``), and its tasks
   (``execution/tasks.py``, ``execution/coroutines.py``);
-* the worker, its consumer, and the handlers of its remote control (``worker/boot.py``, ``worker/slots.py``);
+* the worker, its consumer, and the handlers of its remote control (``worker/boot.py``, ``worker/slots.py``,
+  ``worker/control.py``);
+* the consumer's connection and its channels (``worker/reconnect.py``, ``worker/shutdown.py``,
+  ``broker/full_redis.py``);
+* a worker's event dispatchers (``execution/events.py``), and single requests (``execution/failures.py``,
+  ``worker/pools/asyncio.py``, ``upstream/worker.py``);
+* the Kombu connections over which a worker publishes, and the redis-py clients, pools and connections for its results
+  and publishes (``broker/idle_connections.py``, ``broker/refusals.py``, ``broker/large_writes.py``);
 * a stock worker's request (``worker/recorder.py``) and channel (``worker/selection.py``);
 * a producer and its channel, during one publish, ``queue_declare`` or ``queue_delete`` (``upstream/app.py``).
 
