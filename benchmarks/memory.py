@@ -5,8 +5,8 @@ medium    a job with 3 kB of arguments
 large     a job with 100 kB of arguments
 foreign   a job with short arguments, from a client in another language
 
-A stock worker has no classified jobs, and keeps a scheduled one in Kombu's hash `unacked`. These are sizes, so the machine
-need not be quiet.
+A stock worker has no classified jobs, and keeps a scheduled one in Kombu's hash `unacked`. These are sizes, so the
+machine need not be quiet.
 """
 
 from __future__ import annotations

@@ -155,7 +155,9 @@ def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker
         "merged": 0,
         "yielded": 0,
     }
-    assert (task["failure_rate"], task["mean_run_time"], task["p95_run_time"]) == (0.25, 0.5, 1.875)
+    assert task["failure_rate"] == 0.25
+    assert task["mean_run_time"] == 0.5
+    assert task["p95_run_time"] == 1.875
     assert task["throughput"] > 0
     assert " 25.0 %  " in command("status")
     samples = get_samples(app)

@@ -95,7 +95,9 @@ def test_all_three_share_one_limit(client, send, make_worker):
         "e1 expired",
     ]
     counts = client.get_snapshot().queues["jobs"].counts
-    assert (counts.succeeded, counts.cancelled, counts.expired) == (2, 1, 2)
+    assert counts.succeeded == 2
+    assert counts.cancelled == 1
+    assert counts.expired == 2
     worker.stop()
     assert client.remove_data().history == 5
 

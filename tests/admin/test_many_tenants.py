@@ -129,7 +129,9 @@ class TestPartialSnapshot:
         }
         assert (queue.tenants["weighted"].weight, queue.tenants["flood"].weight) == (0.5, 2)
         assert 0 < queue.unlisted == 812 - sum(backlogs.values())
-        assert (queue.counts.waiting, queue.counts.paused, queue.counts.running) == (808, 4, 1)
+        assert queue.counts.waiting == 808
+        assert queue.counts.paused == 4
+        assert queue.counts.running == 1
         assert queue.hidden_from_stock_workers == 812
         assert snapshot.count_ready_jobs(queue) == 807
 
@@ -154,7 +156,9 @@ class TestPartialSnapshot:
         Client(app).pause(queue="jobs")
         snapshot = Client(app).get_snapshot()
         queue = snapshot.queues["jobs"]
-        assert (queue.counts.paused, queue.counts.waiting, queue.limit.backlog) == (200, 0, 200)
+        assert queue.counts.paused == 200
+        assert queue.counts.waiting == 0
+        assert queue.limit.backlog == 200
         assert snapshot.count_ready_jobs(queue) == 0
 
     def test_each_group_wants_one_slot(self, app, store, fill):

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from celery_strategies.broker.models import JobStage, QueueSpec, TaskLimit, WorkerInfo
+from celery_strategies.broker.models.workers import PendingWork
 from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.settings import LimitRule
@@ -170,7 +171,9 @@ def test_empty_queues_are_checked_in_groups_that_hide_no_job(fleet: Fleet, strat
     for name in used:
         fleet.publish(f"{name}:*1", name)
         fleet.classify(name)
-    assert fleet.store.find_pending_work(specs, specs) == (False, False, True, True)
+    assert fleet.store.find_pending_work(specs, specs) == PendingWork(
+        has_timers=False, has_unreported_jobs=False, has_jobs=True, has_unclassified_jobs=True
+    )
     assert [slot.fetch() for _ in used] == [f"{name}:1" for name in used]
     slot.schedule(-1)
     assert fleet.store.find_pending_work(specs, specs).has_timers

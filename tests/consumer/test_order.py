@@ -82,7 +82,8 @@ def test_a_tenant_at_its_cap_leaves_slots_to_others(app, send, make_worker, log)
     send("m0", tenant="minnow")
     worker = make_worker(slots=3)
     worker.drain()
-    assert (log.read(), worker.busy_slots) == (["w0", "m0"], [0])
+    assert log.read() == ["w0", "m0"]
+    assert worker.busy_slots == [0]
     worker.finish(0)
     worker.drain()
     assert log.read()[2:] == ["w0 done", "w1", "w1 done"]

@@ -57,7 +57,9 @@ def test_an_exception_in_throws_is_neither_counted_nor_kept_as_a_failure(
     worker.drain()
     assert [job.failure.error for job in list_jobs()] == ["KeyError"]
     activity = get_activity(app, "cart")
-    assert (activity.totals.expected, activity.totals.failed, activity.failure_rate) == (3, 1, 0.25)
+    assert activity.totals.expected == 3
+    assert activity.totals.failed == 1
+    assert activity.failure_rate == 0.25
 
 
 def test_a_rejected_job_is_kept_even_if_its_task_throws_any_exception(app, make_worker, list_jobs):

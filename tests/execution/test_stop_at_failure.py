@@ -116,7 +116,9 @@ def test_a_stopped_sequence_is_visible(app, ledger, make_worker, command):
     assert "jobs has stopped at a failed job" in command("status")
     assert "an earlier one has failed: retry or delete it" in command("explain a3")
     status = json.loads(command("status --json"))["queues"]["jobs"]
-    assert (status["throttled"], status["ready"], status["stopped_sequences"]) == (1, 0, 1)
+    assert status["throttled"] == 1
+    assert status["ready"] == 0
+    assert status["stopped_sequences"] == 1
     with connect(app) as store:
         [finding] = [
             each for each in registry.run("jobs", collect_snapshot(app, store)) if each.is_error

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from itertools import permutations
+from typing import NamedTuple
 
 import pytest
 from celery import Celery
@@ -18,9 +19,17 @@ def app():
         yield app
 
 
+class Chosen(NamedTuple):
+    """The settings that ``setup()`` can change."""
+
+    strategy: str
+    share_by: str
+    fair_share: object
+
+
 def read(app):
     settings = load_settings(app.conf)
-    return settings.strategy, settings.fair_share_by, settings.fair_share
+    return Chosen(settings.strategy, settings.fair_share_by, settings.fair_share)
 
 
 @pytest.mark.parametrize(
@@ -29,8 +38,9 @@ def read(app):
 def test_only_that_app_gets_the_recommended_settings(app, tenant, expected):
     setup(app, tenant=tenant)
     assert not app.configured
-    assert read(app) == ("least_busy", "time", expected)
-    assert read(Celery(set_as_current=False)) == ("priority", "jobs", None)
+    assert read(app) == Chosen(strategy="least_busy", share_by="time", fair_share=expected)
+    other_app = Celery(set_as_current=False)
+    assert read(other_app) == Chosen(strategy="priority", share_by="jobs", fair_share=None)
 
 
 @pytest.mark.parametrize("order", list(permutations(["setup", "configure", "read"])), ids="-".join)
@@ -50,14 +60,15 @@ def test_the_configuration_wins_in_any_order_and_in_a_spawned_child(app, config,
     }
     for step in order:
         steps[step]()
-    assert read(app) == read(pickle.loads(pickle.dumps(app))) == ("priority", "time", len)
+    assert read(app) == Chosen(strategy="priority", share_by="time", fair_share=len)
+    assert read(pickle.loads(pickle.dumps(app))) == read(app)
 
 
 def test_assignments_win_before_and_after(app):
     app.conf.strategies_fair_share_by = "jobs"
     setup(app, tenant=len)
     app.conf.strategies_fair_share = False
-    assert read(app) == ("least_busy", "jobs", None)
+    assert read(app) == Chosen(strategy="least_busy", share_by="jobs", fair_share=None)
 
 
 @pytest.mark.parametrize(("configured", "tenant"), [(True, len), (len, None)])

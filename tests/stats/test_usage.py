@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from typing import NamedTuple
 from unittest.mock import Mock
 
 import pytest
@@ -38,8 +39,18 @@ def worker(make_worker, clock):
     return make_worker(slots=2, strategies_fair_share=True)
 
 
+class Figures(NamedTuple):
+    """What the tests compare of a tenant's usage. ``waited`` is the sum of its jobs' waits, in seconds."""
+
+    slot_seconds: float = 0
+    starts: int = 0
+    failures: int = 0
+    waited: float = 0
+
+
 def get_figures(usage):
-    return round(usage.slot_seconds, 3), usage.starts, usage.failures, round(usage.waits.total, 3)
+    seconds, waited = round(usage.slot_seconds, 3), round(usage.waits.total, 3)
+    return Figures(seconds, usage.starts, usage.failures, waited)
 
 
 def test_a_running_job_shows_its_start_wait_and_time_and_its_end_adds_only_the_rest(
@@ -48,13 +59,15 @@ def test_a_running_job_shows_its_start_wait_and_time_and_its_end_adds_only_the_r
     send("a", "jobs", "work", 1, tenant="acme")
     clock.advance(7)
     worker.run_for(clock, 3600, interval=600)
-    assert get_figures(read(7200).tenants["acme"].usage) == (3600, 1, 0, 7)
+    figures = get_figures(read(7200).tenants["acme"].usage)
+    assert figures == Figures(slot_seconds=3600, starts=1, waited=7)
     assert read().usage.get_mean_slots(read().tenants["acme"].usage) == pytest.approx(1, abs=0.001)
     clock.advance(2)
     worker.finish()
     clock.advance(30)
     worker.drain()
-    assert get_figures(read().usage_counters.tenants["acme"]) == (3602, 1, 0, 7)
+    figures = get_figures(read().usage_counters.tenants["acme"])
+    assert figures == Figures(slot_seconds=3602, starts=1, waited=7)
 
 
 def test_a_tenant_is_listed_for_as_long_as_the_period_has_its_usage(worker, send, clock, read):
@@ -65,7 +78,7 @@ def test_a_tenant_is_listed_for_as_long_as_the_period_has_its_usage(worker, send
     assert [(each.name, each.running) for each in read().tenants.values()] == [("acme", 0)]
     clock.advance(3600)
     assert read().tenants == {}
-    assert get_figures(read(7200).tenants["acme"].usage) == (20, 1, 0, 0)
+    assert get_figures(read(7200).tenants["acme"].usage) == Figures(slot_seconds=20, starts=1)
 
 
 def test_a_queue_without_tenants_has_usage_too(make_worker, send, clock, read):
@@ -73,7 +86,7 @@ def test_a_queue_without_tenants_has_usage_too(make_worker, send, clock, read):
     send("a b")
     clock.advance(3)
     worker.drain()
-    assert get_figures(read().usage.total) == (0, 2, 0, 6)
+    assert get_figures(read().usage.total) == Figures(starts=2, waited=6)
     assert read().tenants == {}
 
 
@@ -85,7 +98,7 @@ def test_the_delay_of_a_countdown_or_a_retry_is_no_wait_and_no_start(worker, sen
     worker.drain()
     clock.advance(1.2)
     worker.drain()
-    assert get_figures(read().usage.total) == (0, 2, 0, 2 + 1)
+    assert get_figures(read().usage.total) == Figures(starts=2, waited=2 + 1)
 
 
 def test_the_delay_of_a_debounce_or_a_back_off_is_no_wait(app, make_worker, clock, read):
@@ -104,7 +117,7 @@ def test_the_delay_of_a_debounce_or_a_back_off_is_no_wait(app, make_worker, cloc
     worker.drain()
     clock.advance(103)
     worker.drain()
-    assert get_figures(read().usage.total) == (0, 2, 0, 2 + 3)
+    assert get_figures(read().usage.total) == Figures(starts=2, waited=2 + 3)
 
 
 def test_a_throttled_job_waits_and_an_expired_one_never_starts(app, make_worker, send, clock, read):
@@ -120,7 +133,7 @@ def test_a_throttled_job_waits_and_an_expired_one_never_starts(app, make_worker,
     assert read().usage.total.starts == 1
     clock.advance(61)
     worker.drain()
-    assert get_figures(read().tenants["acme"].usage) == (0, 2, 0, 61)
+    assert get_figures(read().tenants["acme"].usage) == Figures(starts=2, waited=61)
 
 
 @pytest.mark.parametrize("sent_at", ["", '"sent_at": "soon", ', '"sent_at": NaN, '])
@@ -130,7 +143,9 @@ def test_the_wait_is_unknown_without_a_valid_time(make_worker, send, redis, read
     redis.client.lpush("jobs", message)
     make_worker().drain()
     usage = read().usage.total
-    assert (usage.starts, usage.p50_wait, usage.mean_wait) == (1, None, None)
+    assert usage.starts == 1
+    assert usage.p50_wait is None
+    assert usage.mean_wait is None
 
 
 def test_the_wait_is_unknown_after_a_stock_worker_has_returned_the_job(worker, send, redis, read):
@@ -155,8 +170,8 @@ def test_a_dead_workers_usage_stays_and_its_lost_job_fails_for_its_tenant(
     clock.advance(300)  # The grace period of the job without acks_late.
     other.run_for(clock, 11)
     counters = read().usage_counters.tenants
-    assert get_figures(counters["early"]) == (5, 1, 1, 0)
-    assert get_figures(counters["late"]) == (5, 2, 0, 0)
+    assert get_figures(counters["early"]) == Figures(slot_seconds=5, starts=1, failures=1)
+    assert get_figures(counters["late"]) == Figures(slot_seconds=5, starts=2)
     assert counters["late"].waits.buckets.total() == 2
 
 
@@ -175,7 +190,8 @@ def test_a_redelivered_job_waits_from_its_latest_return_to_the_queue(app, worker
         clock.advance(wait)
         worker.step()
     worker.drain()
-    assert get_figures(read().usage_counters.total) == (300, 3, 0, 1 + 2 + 4)
+    figures = get_figures(read().usage_counters.total)
+    assert figures == Figures(slot_seconds=300, starts=3, waited=1 + 2 + 4)
 
 
 @pytest.mark.parametrize("keep_failed", [True, False])
@@ -199,7 +215,8 @@ def test_a_long_name_is_counted_under_its_alias(worker, send, redis, clock, read
     )
     worker.run_for(clock, 1)
     [tenant] = read().tenants.values()
-    assert (tenant.name, *get_figures(tenant.usage)) == ("a_~c8dd5211497cebc4b519ca70", 1, 2, 1, 0)
+    assert tenant.name == "a_~c8dd5211497cebc4b519ca70"
+    assert get_figures(tenant.usage) == Figures(slot_seconds=1, starts=2, failures=1)
 
 
 def test_a_stopping_worker_sends_its_last_jobs(worker, send, read):
@@ -248,7 +265,7 @@ def test_a_job_that_ends_while_the_sidecar_reads_counts_once(
 
     monkeypatch.setattr(runs, "_read_from", finish_and_read)
     worker.run_for(clock, 3)
-    assert get_figures(read().usage.total) == (3, 1, 0, 0)
+    assert get_figures(read().usage.total) == Figures(slot_seconds=3, starts=1)
 
 
 def test_a_run_that_a_slot_writes_to_the_previous_file_is_not_lost(worker, send, read):
@@ -404,7 +421,9 @@ def test_a_worker_counts_its_own_outcomes(app, worker, send, clock, read):
     worker.drain()
     [own] = read().usage.workers.values()
     assert (own.name, own.slots) == (worker.name, 2)
-    assert (own.failed, own.succeeded, own.retried) == (2, 1, 1)
+    assert own.failed == 2
+    assert own.succeeded == 1
+    assert own.retried == 1
 
 
 def test_a_stopping_worker_counts_as_gone_although_it_still_sends_updates(
