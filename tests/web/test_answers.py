@@ -11,7 +11,7 @@ import pytest
 
 from celery_strategies import Client, JobSelector, __version__, setup
 from celery_strategies.admin.jobs.waiting_tasks import SAMPLE_SIZE
-from celery_strategies.stats import reporter
+from celery_strategies.stats import updater
 from tests.support.waiting import wait_until
 
 
@@ -111,15 +111,15 @@ def test_the_slowest_jobs_cannot_be_changed_in_bulk(client, send, make_worker):
 def test_the_chart_follows_a_backlog_of_which_no_job_starts(
     app, client, send, make_worker, clock, monkeypatch, path
 ):
-    monkeypatch.setattr(reporter, "BACKLOG_INTERVAL", 0)
+    monkeypatch.setattr(updater, "BACKLOG_INTERVAL", 0)
     sidecar = make_worker().create_sidecar()
     sidecar.run_duties()
     context = sidecar.context
-    usage_reporter = reporter.UsageReporter(context)
+    usage_updater = updater.UsageUpdater(context)
 
     def report_for_a_minute():
         for _ in range(6):
-            usage_reporter.finish(context.store)
+            usage_updater.finish(context.store)
             clock.advance(10)
 
     Client(app).pause(queue="jobs")

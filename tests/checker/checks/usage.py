@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from celery_strategies.stats.updater import REPORT_INTERVAL
+from celery_strategies.stats.updater import UPDATE_INTERVAL
 from tests.checker.history import HANDOVER, History, Run, Violation, get_span
 from tests.checker.spans import Span, advance
 
-#: Seconds within which a worker that can reach Redis reports a run, and notices that its child has died.
-REPORT_DELAY = REPORT_INTERVAL + 1.5
+#: Seconds within which a worker that can reach Redis sends the update for a run, and notices that its child has died.
+UPDATE_DELAY = UPDATE_INTERVAL + 1.5
 REAP_DELAY = 2.5
-#: The faults that stop a sidecar's reports for some time, or make Redis forget those that it has received.
+#: The faults that stop a sidecar's updates for some time, or make Redis forget those that it has received.
 DELAYING_FAULTS = ("freeze_sidecar", "kill_sidecar")
 FORGETTING_FAULTS = ("kill_sidecar", "redis_restart", "redis_failover", "redis_flush")
 
@@ -31,7 +31,7 @@ def check_usage(history: History) -> Iterator[Violation]:
     # The queues are added up, because an operator may have moved a job.
     for tenant in {each["tenant"] for each in counted} | {run.job.tenant for run in history.runs}:
         runs = [run for run in history.runs if run.job.tenant == tenant]
-        safe = [run for run in runs if not _may_be_unreported(history, run)]
+        safe = [run for run in runs if not _may_be_uncounted(history, run)]
         own = [each for each in counted if each["tenant"] == tenant]
         starts, seconds = (sum(each[name] for each in own) for name in ("starts", "slot_seconds"))
         if not len(safe) <= starts <= len(runs) + unseen:
@@ -44,12 +44,12 @@ def check_usage(history: History) -> Iterator[Violation]:
             yield Violation("usage seconds", message)
 
 
-def _may_be_unreported(history: History, run: Run) -> bool:
-    """Return whether a fault may have come between a part of a run and its report."""
+def _may_be_uncounted(history: History, run: Run) -> bool:
+    """Return whether a fault may have come between a part of a run and its update."""
     worker = run.worker
     delays = history.stalls + history.outages[worker]
-    delays += history.extend(history.find_faults(*DELAYING_FAULTS, worker=worker), REPORT_DELAY)
-    unreported = Span(run.start - HANDOVER, advance(run.end, REPORT_DELAY, delays))
+    delays += history.extend(history.find_faults(*DELAYING_FAULTS, worker=worker), UPDATE_DELAY)
+    uncounted = Span(run.start - HANDOVER, advance(run.end, UPDATE_DELAY, delays))
     faults = history.find_faults(*FORGETTING_FAULTS, worker=worker)
     faults += [get_span(each) for each in history.select("died", worker) if each.text != "child"]
     faults += [
@@ -57,7 +57,7 @@ def _may_be_unreported(history: History, run: Run) -> bool:
         for each in history.select("exit", worker)
         if any(outage.contains(each.time) for outage in history.outages[worker])
     ]
-    return any(map(unreported.overlaps, faults))
+    return any(map(uncounted.overlaps, faults))
 
 
 def _get_longest_duration(history: History, run: Run) -> float:
