@@ -42,7 +42,7 @@ def resolve_command(words: list[str]) -> tuple[click.Command, list[str]]:
         if (
             isinstance(command, click.Group)
             and not word.startswith("-")
-            and words[index - 1] not in ("-A", "-b")
+            and words[index - 1] not in ("-A", "-b", "--config")
         ):
             found = command.get_command(click.Context(command), word)
             assert found, f"there is no command {word}"
