@@ -17,6 +17,7 @@ from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import ROOT
 
 GUIDE = ROOT / "docs/start/migrate.md"
+TRIAL = "Optional: start with a trial queue"
 #: Added to the guide's project. It notes each run, and lets a job wait for the test.
 OBSERVER = """
 import os, time, redis
@@ -110,7 +111,8 @@ def test_the_trial_the_switch_and_a_rollback_run_each_job_once(runner, server, t
         assert wait_for_exit(process, 60) == 0
         runner.running.remove(process)
 
-    doctor, workers, *routing = parse_section(GUIDE, "3. Start a trial queue")
+    [doctor] = parse_section(GUIDE, "3. Check your app")
+    workers, _task_route, _call, *routing = parse_section(GUIDE, TRIAL)
     runner.run_page(GUIDE, blocks=[doctor, workers])
     (tmp_path / "producer.py").write_text(PRODUCER)
     producer = runner.start("python producer.py", tmp_path / "producer.log")
@@ -142,13 +144,15 @@ def test_the_trial_the_switch_and_a_rollback_run_each_job_once(runner, server, t
             "a backlog is classified by tenant",
         )
     backlog = set(read("sent"))
-    find_worker("trial").terminate()
-    [commands] = parse_section(GUIDE, "Roll back")
-    rollback, start_stock_worker = commands.text.splitlines()
-    runner.run(rollback, "...Stock workers can now see all jobs of trial...", "")
+    start_stock_worker, rollback = (
+        block.text.strip() for block in parse_section(GUIDE, "Roll back")
+    )
     runner.run(start_stock_worker, "", "")
+    find_worker("trial").terminate()
+    assert wait_for_tenants("back") == {"acme", "bolt"}, "new jobs run before the rollback"
+    assert not backlog <= {*read("ends")}
+    runner.run(rollback, "...Stock workers can now see all jobs of trial...", "")
     wait_until(lambda: backlog <= {*read("ends")}, "the stock worker has run the backlog")
-    assert wait_for_tenants("back") == {"acme", "bolt"}
     assert not long_jobs & {*read("ends")}
 
     (tmp_path / "finish").touch()
@@ -163,7 +167,7 @@ def test_the_trial_the_switch_and_a_rollback_run_each_job_once(runner, server, t
 def test_blocks_and_chains_follow_their_tenant_into_the_trial_and_retries_stay(
     runner, server, tmp_path
 ):
-    _doctor, workers, router, _call = parse_section(GUIDE, "3. Start a trial queue")
+    workers, _task_route, _call, router, _ = parse_section(GUIDE, TRIAL)
     with (tmp_path / "proj.py").open("a") as project:
         project.write(STEP)
     runner.run_page(GUIDE, blocks=[router, workers])
