@@ -101,3 +101,5 @@ nav:
       - Performance: performance.md
       - Architecture: architecture.md
       - Decisions: decisions.md
+      - Origins: origins.md
+      - Releasing: releasing.md
