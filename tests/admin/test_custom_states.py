@@ -15,7 +15,7 @@ from celery.backends.rpc import RPCBackend
 
 from celery_strategies import Client, JobState
 from celery_strategies.admin.jobs import custom_states
-from celery_strategies.admin.jobs.custom_states import Report, parse_stored_state
+from celery_strategies.admin.jobs.custom_states import StoredState, parse_stored_state
 from celery_strategies.upstream import app as upstream
 from tests.support.client import Progress, get_progress
 from tests.support.progress import set_checkpoint
@@ -72,7 +72,7 @@ def read(jobs):
     ],
 )
 def test_the_common_shapes_of_progress_are_understood(meta, progress):
-    assert parse_stored_state({"status": "PROGRESS", "result": meta}) == Report(
+    assert parse_stored_state({"status": "PROGRESS", "result": meta}) == StoredState(
         "PROGRESS", progress
     )
 
@@ -80,11 +80,11 @@ def test_the_common_shapes_of_progress_are_understood(meta, progress):
 @pytest.mark.parametrize(
     ("state", "report"),
     [
-        ("STARTED", Report(None, 0.5)),
-        (None, Report(None, 0.5)),
-        ("SUCCESS", Report(outcome="SUCCESS")),
-        ("RETRY", Report()),
-        ("X" * 1000, Report("X" * 60, 0.5)),
+        ("STARTED", StoredState(None, 0.5)),
+        (None, StoredState(None, 0.5)),
+        ("SUCCESS", StoredState(outcome="SUCCESS")),
+        ("RETRY", StoredState()),
+        ("X" * 1000, StoredState("X" * 60, 0.5)),
     ],
     ids=lambda value: str(value)[:8],
 )

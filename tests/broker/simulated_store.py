@@ -85,7 +85,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
       local job = refer(key, member:match(' (.*)$'), part)
       expect(job.member == member and job.queue == queue, member, 'in', key, 'differs from its record')
     end
-  elseif part == 'succeeded' then
+  elseif part == 'history' then
     for _, member in ipairs(read_set(key)) do
       local ref = member:match(' (.*)$')
       local state = (records[ref] or {}).state

@@ -86,7 +86,7 @@ CLAIMS = [
 #: The keys without an expiry, and the fields of a queue's state, that may outlast all jobs and workers.
 PERMANENT_KEYS = (
     r"layout|epoch|revoked|queues|overrides|records|messages|repeats|failed_ids|kept_bytes:\w+"
-    r"|\{\w+\}:(state|marker|failed|succeeded|cancelled|expired|by_tenant|evictable|protected|kept:.+)"
+    r"|\{\w+\}:(state|marker|failed|history|cancelled|expired|by_tenant|evictable|protected|kept:.+)"
 )
 PERMANENT_FIELDS = (
     r"size|time:\d|unstarted|arrivals|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"

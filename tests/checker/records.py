@@ -30,7 +30,7 @@ return found
 #: The keys in which each member belongs to one record.
 MEMBER_KEYS = (
     r"messages|repeats|failed_ids|outbox|"
-    r"\{.+\}:(scheduled|failed|succeeded|cancelled|expired|evictable|protected|unreported|by_tenant|(jobs|kept):.*)"
+    r"\{.+\}:(scheduled|failed|history|cancelled|expired|evictable|protected|unreported|by_tenant|(jobs|kept):.*)"
 )
 
 
@@ -96,7 +96,7 @@ def _list_needed(reference: str, record: dict[str, Any]) -> Iterator[Entry]:
         kind = record.get("kind", state)
         if kind in ("evictable", "protected"):
             yield f"{queue}:by_tenant", f"{_get_owner(record)}\0{kind}\0{member}"
-        for name in {state, "succeeded" if kind == "history" else kind}:
+        for name in {state, kind} - {"succeeded"}:  # Only the history lists those.
             yield f"{queue}:{name}", member
 
 

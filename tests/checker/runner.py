@@ -26,7 +26,7 @@ from tests.checker.workload import EARLIER_RESULT, TIMEOUT, Workload
 #: The keys of finished jobs.
 KEPT_JOB_KEYS = (
     r"records|messages|repeats|failed_ids|"
-    r"\{\w+\}:(failed|succeeded|cancelled|expired|evictable|protected|by_tenant|kept:.+)"
+    r"\{\w+\}:(failed|history|cancelled|expired|evictable|protected|by_tenant|kept:.+)"
 )
 #: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
 PERMANENT_KEYS = (
