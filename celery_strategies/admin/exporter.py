@@ -92,7 +92,8 @@ METRICS = {
     "longest_run_seconds": Metric("Run time of the oldest running job.", ("queue",)),
     "consumers": Metric("A queue's workers, excluding standby and stopping ones.", ("queue",)),
     "oldest_wait_seconds": Metric(
-        "Age of the oldest waiting job whose tenant is within its limit. Absent if unknown. May be a lower bound.",
+        "Age of the oldest waiting job whose tenant is within its limit, as slot_wait in status --json. "
+        "Absent if unknown. May be a lower bound.",
         ("queue",),
     ),
     "starving": Metric(
@@ -109,7 +110,7 @@ METRICS = {
         "Failed jobs that the retention has dropped.", ("queue",), CounterMetricFamily
     ),
     "merged_calls_total": Metric(
-        "Deduplicated calls of unique or debounced tasks.",
+        "Calls of unique or debounced tasks that were merged into an equal job.",
         ("queue", "task"),
         CounterMetricFamily,
     ),

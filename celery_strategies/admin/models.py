@@ -408,7 +408,7 @@ class JobPage:
             Jobs that are selected by id are in any order.
         has_more: Whether more jobs match.
         timed_out: Whether the search has ended early, so that more jobs may match.
-        may_be_incomplete: Whether a backlog was being sorted, so that jobs may be missing from the page.
+        may_be_incomplete: Whether a backlog was being classified by tenant, so that the page may miss jobs.
         left_out: The number of jobs that may match but could not be read in full, by the reason, such as
             `arguments cut short` or `age unknown`. It covers the jobs that were read until the page was full.
         now: When the search began, by the Redis clock.

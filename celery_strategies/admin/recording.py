@@ -1,4 +1,4 @@
-"""Write the jobs that stock workers record to a log for ``simulate``."""
+"""Write a log of the jobs that stock workers finish, for ``simulate``."""
 
 from __future__ import annotations
 

@@ -209,7 +209,7 @@ def retention(client: Client, auto_size: bool, force: bool, as_json: bool, **val
     """Show or change how many failed jobs are kept.
 
     The oldest failed job is dropped first. If one tenant has over a quarter of them, that tenant's oldest is dropped
-    instead. Jobs that have never started have a memory budget of their own.
+    instead. Jobs that no worker could run have a memory budget of their own.
     """
     changes: dict[str, Any] = {name: int(value) for name, value in values.items()}
     if auto_size and "megabytes" in changes:

@@ -142,7 +142,9 @@ def list_jobs(
     if page.has_more:
         print_line("More jobs match: -n 0 prints all.")
     if page.may_be_incomplete:
-        print_line("Jobs may be missing, because a queue is being sorted. Try again shortly.")
+        print_line(
+            "Jobs may be missing, because a backlog is being classified by tenant. Try again shortly."
+        )
     _print_left_out(page.left_out)
     if count := page.unknown_custom_states:
         print_line(

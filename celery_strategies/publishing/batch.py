@@ -33,7 +33,7 @@ async def publish(*signatures: Signature) -> list[AsyncResult]:
         *signatures: The tasks to publish. All must belong to the same app.
 
     Returns:
-        One result per signature, in the same order. A deduplicated call gets the result of the existing job.
+        One result per signature, in the same order. A merged call gets the result of the existing job.
 
     Raises:
         FairShareError: A tenant or group is invalid and ``strategies_strict`` is enabled.

@@ -123,7 +123,7 @@ class Stats(Figures):
         failed: Other attempts after which the job was not retried, and jobs that no worker could run.
         retried: Attempts that published a retry.
         backoff: Attempts that raised ``Backoff``, and were put back.
-        merged: Deduplicated calls of unique or debounced tasks. These are not attempts.
+        merged: Calls of unique or debounced tasks that got no job of their own. These are not attempts.
         yielded: How often jobs gave up their slot at a checkpoint, to resume later. These are not attempts.
         run_times: The attempts of a worker that has died are not measured.
     """

@@ -13,7 +13,7 @@ from celery_strategies.web.tables import Column
 DEFINITIONS = {
     "waiting": "Queued jobs that wait only for their turn at a slot.",
     "scheduled": "Jobs that a worker has set aside until their ETA. Before that, they count as waiting.",
-    "merged calls": "Deduplicated calls of a unique or debounced task.",
+    "merged calls": "Calls of a unique or debounced task that got no job of their own.",
     "expected exceptions": "Jobs that raised an exception in their task's throws. They don't count as failures.",
     "retries": "Attempts that ended with a retry.",
     "back-offs": "Attempts that raised Backoff, and were put back.",

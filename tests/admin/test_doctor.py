@@ -180,7 +180,7 @@ def test_the_largest_backlog_of_a_full_redis_is_named(
     assert finding.hint == f"celery strategies jobs cancel {options}"
 
 
-def test_the_owner_of_a_flood_is_named_before_it_is_sorted(app, start_redis, send, make_worker):
+def test_the_owner_of_a_flood_is_named_before_it_is_classified(app, start_redis, send, make_worker):
     server = start_redis()
     app.conf.broker_url = server.url
     make_worker(strategies_fair_share=True).drain()

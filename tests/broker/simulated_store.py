@@ -43,9 +43,9 @@ for _, ref in ipairs(redis.call('HKEYS', root .. 'records')) do
     expected[root .. 'failed_ids ' .. (job.subqueue or ''):match('^[^' .. ARGV[3] .. ']*') .. '\0' .. ref] = true
   end
   if job.member then
-    local tenant = job.unclassified and ARGV[3] or (job.subqueue or ''):match('^[^' .. ARGV[3] .. ']*')
+    local tenant = job.tenant_unread and ARGV[3] or (job.subqueue or ''):match('^[^' .. ARGV[3] .. ']*')
     expected[queue .. 'by_tenant ' .. tenant .. '\0' .. job.state .. '\0' .. job.member] = true
-    tenant = job.unclassified and '' or tenant
+    tenant = job.tenant_unread and '' or tenant
     if job.kind and job.kind ~= 'history' then
       expected[queue .. 'by_tenant ' .. tenant .. '\0' .. job.kind .. '\0' .. job.member] = true
       add_share(queue .. 'kept:' .. job.kind .. ':bytes ' .. tenant, math.ceil(1.25 * job.size) + 1250)

@@ -200,7 +200,7 @@ class RandomRun(LongJobSimulation):
             self.cancel: 2,
             self.revoke: 2,
             self.die_while_requeuing: 3,
-            self.sort_for_command: 3,
+            self.classify_for_command: 3,
             self.remove_waiting: 1,
             self.meet_newer_layout: 1,
         }
@@ -521,7 +521,7 @@ class RandomRun(LongJobSimulation):
         )
         return found
 
-    def sort_for_command(self) -> None:
+    def classify_for_command(self) -> None:
         """Classify the first jobs of Kombu's list without the workers' lease. That does not change their order."""
         queue = self.random.choice(self.queues)
         self.log("classify for a command", queue.name)

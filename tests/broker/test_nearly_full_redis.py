@@ -164,7 +164,7 @@ def test_odd_messages_do_not_hold_up_the_classifying_of_a_flood(
 
 
 @pytest.mark.parametrize("by", ["urgent jobs", "checkpoints"])
-def test_looking_at_a_backlog_does_not_sort_it(fleet: Fleet, flood_from_another_language, by):
+def test_looking_at_a_backlog_does_not_classify_it(fleet: Fleet, flood_from_another_language, by):
     fleet.heartbeat("worker", queues=("jobs",), slots=1)
     fleet.publish("long*1", priority=9)
     slot = fleet.slot()

@@ -91,7 +91,7 @@ def _list_needed(reference: str, record: dict[str, Any]) -> Iterator[Entry]:
         yield f"{queue}:unreported", reference
     else:
         member = f"{record['member'].partition(' ')[0]} {reference}"
-        tenant = ID_SEPARATOR if record.get("unclassified") else _get_owner(record)
+        tenant = ID_SEPARATOR if record.get("tenant_unread") else _get_owner(record)
         yield f"{queue}:by_tenant", f"{tenant}\0{state}\0{member}"
         kind = record.get("kind", state)
         if kind in ("evictable", "protected"):
@@ -108,7 +108,7 @@ def _list_shares(record: dict[str, Any]) -> Iterator[Entry]:
 
 
 def _get_owner(record: dict[str, Any]) -> str:
-    return "" if record.get("unclassified") else _get_tenant(record.get("subqueue", ""))
+    return "" if record.get("tenant_unread") else _get_tenant(record.get("subqueue", ""))
 
 
 def _list_throttled(contents: Contents) -> Iterator[Entry]:

@@ -28,7 +28,7 @@ def get_registered(app):
     return worker
 
 
-def wait_until_sorted(redis):
+def wait_until_classified(redis):
     wait_until(lambda: not redis.client.llen("jobs"), "the jobs are in their subqueues")
 
 
@@ -47,7 +47,7 @@ def test_the_backlog_does_not_wait_for_a_long_job_which_follows_with_its_checkpo
     send("a b", tenant="t")
     worker = start(strategies_fair_share=True)
     log.wait(1)
-    wait_until_sorted(redis)
+    wait_until_classified(redis)
     worker.begin_shutdown()
     send("c", tenant="t")
     assert Client(app).rollback().moved == {"jobs": 2}

@@ -206,7 +206,7 @@ function unique.schedule_call(queue, priority, message, claim, task_id)
   envelope[constants.UNIQUE_FIELD] = claim
   local job = jobs.create(queue, priority, message, envelope, task_id)
   job.subqueue = messages.read_headers(envelope, options)
-  job.unclassified = not options.tenant_header or nil
+  job.tenant_unread = not options.tenant_header or nil
   job.merged = is_merged
   unique.reschedule(job)
 end

@@ -51,7 +51,7 @@ local function replace(old, has_stopped, message, destination, priority)
   local tenant = ids.parse_subqueue(old.subqueue)
   local job = jobs.create(destination ~= '' and destination or old.queue, priority, message, envelope)
   job.subqueue = tenant
-  job.unclassified = old.unclassified
+  job.tenant_unread = old.tenant_unread
   job.cancelled = not (old.failure or envelope[constants.REVOKED_FIELD]) and old.cancelled or nil
   if job.cancelled then -- It was revoked after the caller had read it.
     cancelled_jobs.add(job)

@@ -148,7 +148,7 @@ function settlement.requeue_front(reservation, job, keep_charge)
   if not subqueue then
     local messages = require('messages')
     subqueue = messages.read_headers(messages.decode(jobs.get_message(job)), options)
-    job.unclassified = not options.tenant_header or nil
+    job.tenant_unread = not options.tenant_header or nil
   end
   subqueues.push(job, subqueue, { front = true, due = true, weight = reservation.weight })
   fair_share.mark_activated(job.queue)

@@ -101,7 +101,7 @@ local function reserve_next(fetch)
   reservation.tag = reservation.tag or reservations.build_tag(worker_id, slot)
   if not job then
     job = jobs.create_unpacked(reservation.queue, reservation.priority, message, require('messages').decode(message))
-    job.unclassified = true
+    job.tenant_unread = true
   end
   reservation.job = job.ref
   job.state = models.RecordState.RUNNING

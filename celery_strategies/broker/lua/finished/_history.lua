@@ -55,8 +55,8 @@ local function add(job, state, settings, ended_at_ms)
     names[#names + 1] = 'argsrepr'
     names[#names + 1] = 'kwargsrepr'
   end
-  if state ~= models.RecordState.SUCCEEDED and (job.unclassified or not job.subqueue) then
-    job.unclassified = true
+  if state ~= models.RecordState.SUCCEEDED and (job.tenant_unread or not job.subqueue) then
+    job.tenant_unread = true
     names[#names + 1] = (queues.get_options(queue) or {}).tenant_header or settings.tenant_header
   end
   job.size = finished.strip(job, envelope, names)

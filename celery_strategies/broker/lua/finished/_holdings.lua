@@ -20,7 +20,7 @@ end
 
 -- Return the tenant that a job counts for. One whose tenant was not read counts as having none.
 local function get_owner(job)
-  return job.unclassified and ids.NO_TENANT or jobs.get_tenant(job)
+  return job.tenant_unread and ids.NO_TENANT or jobs.get_tenant(job)
 end
 
 -- Return the member of the queue's `by_tenant` that lists a failed job under its kind.

@@ -111,7 +111,7 @@ local function add(batch, message)
   end
   job.state = models.RecordState.QUEUED
   job.subqueue = tenant
-  job.unclassified = not batch.options.tenant_header or nil
+  job.tenant_unread = not batch.options.tenant_header or nil
   jobs.save(job)
   local is_returning = retried_in and retried_in == ids.sequence(queue, priority, tenant)
   if is_returning and queues.keeps_order(batch.options, tenant) then
@@ -223,7 +223,7 @@ function classifier.enqueue_due(job, for_kombu)
     subqueues.return_to_kombu(job)
   else
     budget.spend(message)
-    job.unclassified = is_plain or nil
+    job.tenant_unread = is_plain or nil
     job.was_scheduled = true
     subqueues.push(job, tenant, { due = not is_ordered, weight = weight })
     classifier.record_plan(tenant, envelope, options, true)

@@ -68,7 +68,7 @@ function etas.schedule_following(reservation, now_ms)
       subqueues.remove(job)
     else
       job = jobs.create(reservation.queue, reservation.priority, message, envelope)
-      job.unclassified = true
+      job.tenant_unread = true
       redis.call('LTRIM', keys.kombu_list(job.queue, job.priority), 0, -2)
     end
     scheduled.add(job, eta_ms)
