@@ -13,12 +13,13 @@ Registered through extension points:
 
 Overridden on single objects, which other apps do not see:
 
-* a worker's app and result backends (``execution/overrides.py``, ``worker/pools/offload.py``), and its tasks
-  (``execution/tasks.py``, ``execution/coroutines.py``);
-* the worker, its consumer, and the handlers of its remote control (``worker/boot.py``, ``worker/slots.py``,
-  ``worker/control.py``);
+* a worker's app and result backends (``execution/overrides.py``, ``worker/pools/offload.py``, ``upstream/worker.py``);
+* its tasks and their request stacks (``execution/tasks.py``, ``execution/coroutines.py``, ``upstream/worker.py``).
+  ``__call__`` is replaced on a task's class, which another app in the worker's process could share;
+* the worker, its consumer, the app's ``amqp.Consumer``, and the handlers of remote control (``worker/boot.py``,
+  ``worker/slots.py``, ``worker/control.py``);
 * the consumer's connection and its channels (``worker/reconnect.py``, ``worker/shutdown.py``,
-  ``broker/full_redis.py``);
+  ``broker/full_redis.py``, ``upstream/worker.py``);
 * a worker's event dispatchers (``execution/events.py``), and single requests (``execution/failures.py``,
   ``worker/pools/asyncio.py``, ``upstream/worker.py``);
 * the Kombu connections over which a worker publishes, and the redis-py clients, pools and connections for its results
