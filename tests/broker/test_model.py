@@ -465,11 +465,11 @@ class RandomRun(LongJobSimulation):
         del self.unreported[name]
 
     def send_usage(self) -> None:
-        """Send a report, which may be repeated, also much later. Another is often halfway until the next time."""
+        """Send an update, which may be repeated, also much later. A compaction is often halfway until the next time."""
         if self.chance(0.7):
             self.usage.end_compactions()
         queue, choice = self.draw_queue(), self.random.choice
-        call = self.usage.report(choice(self.workers).id, queue, choice(self.tenants))
+        call = self.usage.prepare_update(choice(self.workers).id, queue, choice(self.tenants))
         self.store.loses_next_reply = self.chance(0.3)
         call()
         self.sent_calls.append(call)

@@ -17,24 +17,27 @@ ONE_SECOND.add_start(2)
 
 
 class UsageModel:
-    """The reports that workers have sent, and the failures that the scripts must have counted."""
+    """The updates that workers have sent, and the failures that the scripts must have counted."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._numbers = itertools.count(1)
         #: The compactions that have read the statistics, and not written them yet.
         self._halfway: list[tuple[Iterator[None], str]] = []
+        self._rival_compacts = itertools.cycle([True, False])
         self._succeeded = Counter[str]()
         self._expected = defaultdict[str, dict[str | None, Usage]](lambda: defaultdict(Usage))
 
     def add_failure(self, queue: str, tenant: str | None) -> None:
         self._expected[queue][tenant].failures += 1
 
-    def report(self, worker_id: str, queue: str, tenant: str | None) -> Callable[[], object]:
-        """Return the call that reports one second of one job. The caller must make it at least once."""
+    def prepare_update(
+        self, worker_id: str, queue: str, tenant: str | None
+    ) -> Callable[[], object]:
+        """Return the call that sends one second of one job. The caller must make it at least once."""
         self._expected[queue][tenant].add(ONE_SECOND)
-        report = UsageByTenant(tenants={tenant: ONE_SECOND})
-        return partial(send_usage, self._store, worker_id, next(self._numbers), queue, report)
+        update = UsageByTenant(tenants={tenant: ONE_SECOND})
+        return partial(send_usage, self._store, worker_id, next(self._numbers), queue, update)
 
     def begin_compaction(self, queue: str) -> None:
         steps = compact_log(self._store, queue)
@@ -42,9 +45,12 @@ class UsageModel:
         self._halfway.append((steps, queue))
 
     def end_compactions(self) -> None:
-        """Jobs may have ended, and other workers may have reported or compacted meanwhile."""
+        """Finish each compaction after a rival's update. Every second time, the rival has also compacted first."""
         while self._halfway:
             steps, queue = self._halfway.pop()
+            self.prepare_update("rival", queue, None)()
+            if next(self._rival_compacts):
+                list(compact_log(self._store, queue))
             self.check(queue)
             list(steps)
             self.check(queue)
