@@ -900,6 +900,31 @@ class CrowdRun(RandomRun):
                 execute("HSET", key, field, virtual_time)
 
 
+class ChangingFleetRun(RandomRun):
+    """A short run in which workers crash with several jobs or change their size, while a queue has a percent limit."""
+
+    steps = 30
+
+    def __init__(self, store: SimulatedStore, random: Random) -> None:
+        super().__init__(store, random)
+        self.tasks, self.claims, self.concurrencies = [()], [None], [None]
+        self.late_acks = [True]
+        self.max_deliveries = random.choice([1, 2])
+
+    @staticmethod
+    def draw_queues(random: Random) -> dict[str, QueueOptions]:
+        return {"q0": replace(FAIR, queue_limit=random.choice(PERCENT_RULES[:2]))}
+
+    def draw_actions(self) -> dict[Callable[[], None], float]:
+        return {
+            self.publish_jobs: 5,
+            self.fill_slots: 8,
+            self.step_slot: 3,
+            self.resize_pool: 5,
+            self.restart_worker: 3,
+        }
+
+
 class ThrottledRun(RandomRun):
     """A short run in which most jobs wait for a limit: for their tenant's, or for a rate with a burst."""
 
@@ -1030,6 +1055,11 @@ def run_seed(kind: type[RandomRun | FairShareRun], store: SimulatedStore, seed: 
 def test_busy_queues_follow_the_model(store: SimulatedStore):
     for seed in SEEDS[::4]:
         run_seed(BusyQueuesRun, store, seed)
+
+
+def test_a_changing_fleet_follows_the_model(store: SimulatedStore):
+    for seed in SEEDS[::2]:
+        run_seed(ChangingFleetRun, store, seed)
 
 
 def test_crowded_queues_follow_the_model(store: SimulatedStore):
