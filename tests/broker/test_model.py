@@ -908,7 +908,7 @@ class ChangingFleetRun(RandomRun):
     def __init__(self, store: SimulatedStore, random: Random) -> None:
         super().__init__(store, random)
         self.tasks, self.claims, self.concurrencies = [()], [None], [None]
-        self.late_acks = [True]
+        self.late_acks = [True, False]
         self.max_deliveries = random.choice([1, 2])
 
     @staticmethod
@@ -922,7 +922,68 @@ class ChangingFleetRun(RandomRun):
             self.step_slot: 3,
             self.resize_pool: 5,
             self.restart_worker: 3,
+            self.lose_machine: 3,
         }
+
+    def lose_machine(self) -> None:
+        self.stop(self.random.choice(self.workers), crashed=True, lease_expires=True)
+        self.wait(1)
+
+
+class ExportsRun(RandomRun):
+    """A short run in which old jobs keep running while new ones come and go, so that jobs become exempt."""
+
+    steps = 40
+
+    def __init__(self, store: SimulatedStore, random: Random) -> None:
+        super().__init__(store, random)
+        self.tenants = ["a", "b", "c"]
+        self.weights = {tenant: [None] for tenant in self.tenants}
+        self.priorities = self.priorities[:1]
+        self.tasks, self.claims, self.concurrencies = [()], [None], [None]
+
+    @staticmethod
+    def draw_queues(random: Random) -> dict[str, QueueOptions]:
+        return {"q0": replace(FAIR, share_by_time=True)}
+
+    def draw_actions(self) -> dict[Callable[[], None], float]:
+        return {self.publish_jobs: 6, self.fill_slots: 1, self.replace_newest_job: 10}
+
+    def replace_newest_job(self) -> None:
+        """Let a worker's newest job end after a moment, and its slot start the next."""
+        worker = self.random.choice(self.workers)
+        slot = max(worker.deliveries, default=0)
+        self.wait(self.random.choice([10, 300]))
+        if self.fetch(worker, slot):
+            self.start(worker, slot)
+
+
+class SequenceRun(RandomRun):
+    """A short run in which the jobs of ordered groups often fail, which stops their groups."""
+
+    steps = 30
+
+    def __init__(self, store: SimulatedStore, random: Random) -> None:
+        super().__init__(store, random)
+        self.tenants = ["a", "b"]
+
+    @staticmethod
+    def draw_queues(random: Random) -> dict[str, QueueOptions]:
+        return {"q0": replace(GROUPS, stop_at_failure=True)}
+
+    def draw_actions(self) -> dict[Callable[[], None], float]:
+        return {
+            self.publish_jobs: 5,
+            self.fill_slots: 5,
+            self.step_slot: 5,
+            self.fail_running_job: 4,
+            self.retry_failed_job: 2,
+        }
+
+    def fail_running_job(self) -> None:
+        worker = self.random.choice(self.workers)
+        for slot in list(worker.deliveries)[:1]:
+            self.fail_job(worker, slot)
 
 
 class ThrottledRun(RandomRun):
@@ -1060,6 +1121,16 @@ def test_busy_queues_follow_the_model(store: SimulatedStore):
 def test_a_changing_fleet_follows_the_model(store: SimulatedStore):
     for seed in SEEDS[::2]:
         run_seed(ChangingFleetRun, store, seed)
+
+
+def test_exports_beside_short_jobs_follow_the_model(store: SimulatedStore):
+    for seed in SEEDS[::2]:
+        run_seed(ExportsRun, store, seed)
+
+
+def test_stopped_sequences_follow_the_model(store: SimulatedStore):
+    for seed in SEEDS[::4]:
+        run_seed(SequenceRun, store, seed)
 
 
 def test_crowded_queues_follow_the_model(store: SimulatedStore):
