@@ -105,7 +105,8 @@ def read_sizes(server: RedisServer, worker: psutil.Process) -> Figures:
     processes = [worker, *worker.children(recursive=True)]
     return {
         "Redis, MB": info["used_memory"] / 10**6,
-        "keys": info["db1"]["keys"],
+        # Most other keys are the results of the last ten minutes, whose number follows the speed of the machine.
+        "keys without an expiry": info["db1"]["keys"] - info["db1"]["expires"],
         "connections": info["connected_clients"],
         "worker, MB": sum(process.memory_info().rss for process in processes) / 10**6,
         "worker's open files": sum(process.num_fds() for process in processes),
