@@ -152,18 +152,18 @@ class Incident(NamedTuple):
 
 
 INCIDENTS = {
-    # This fleet has no history. tests/admin/test_changes.py has the incidents of one that has.
+    # This fleet has no earlier statistics. tests/admin/test_changes.py has the incidents of one that has.
     "flood": Incident(
         flood, "backlog", "300 of the 3.. jobs .* tenant acme", "jobs list --tenant acme", True
     ),
     "too few slots": Incident(
-        too_few_slots, "backlog", "no history", "if the run times are normal, add workers", True
+        too_few_slots, "backlog", "no statistics", "if the run times are normal, add workers", True
     ),
     "long jobs": Incident(
         long_jobs, "backlog", "shop.export have held 6 of 6 slots", "--state running", True
     ),
     "too few slots for the plans": Incident(
-        too_few_slots_for_the_plans, "backlog", "no history", "add workers", True
+        too_few_slots_for_the_plans, "backlog", "no statistics", "add workers", True
     ),
     "long jobs in most slots": Incident(
         long_jobs_in_most_slots,
