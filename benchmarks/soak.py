@@ -29,6 +29,7 @@ from zipfile import ZipFile
 import psutil
 from celery import chord
 from processes import CELERY, TIMEOUT, run_redis, run_worker
+from redis import Redis
 
 if TYPE_CHECKING:
     from load import Fleet
@@ -102,10 +103,13 @@ def run_day(fleet: Fleet, event: Callable[[], object], *, is_outage: bool) -> in
 def read_sizes(server: RedisServer, worker: psutil.Process) -> Figures:
     """Return the figures that must not keep growing."""
     info = server.client.info()
+    with Redis("127.0.0.1", server.port, db=1) as broker:
+        keys = set(broker.scan_iter(count=1000))
     processes = [worker, *worker.children(recursive=True)]
     return {
         "Redis, MB": info["used_memory"] / 10**6,
-        # Most other keys are the results of the last ten minutes, whose number follows the speed of the machine.
+        # Celery's results last ten minutes, so their number follows the speed of the machine.
+        "keys, apart from results": sum(not key.startswith(b"celery-task") for key in keys),
         "keys without an expiry": info["db1"]["keys"] - info["db1"]["expires"],
         "connections": info["connected_clients"],
         "worker, MB": sum(process.memory_info().rss for process in processes) / 10**6,
