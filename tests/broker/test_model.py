@@ -947,10 +947,10 @@ class ExportsRun(RandomRun):
         return {"q0": replace(FAIR, share_by_time=True)}
 
     def draw_actions(self) -> dict[Callable[[], None], float]:
-        return {self.publish_jobs: 6, self.fill_slots: 1, self.replace_newest_job: 10}
+        return {self.publish_jobs: 6, self.fill_slots: 1, self.replace_last_job: 10}
 
-    def replace_newest_job(self) -> None:
-        """Let a worker's newest job end after a moment, and its slot start the next."""
+    def replace_last_job(self) -> None:
+        """Let the job in a worker's last busy slot end after a moment, and that slot start the next."""
         worker = self.random.choice(self.workers)
         slot = max(worker.deliveries, default=0)
         self.wait(self.random.choice([10, 300]))
