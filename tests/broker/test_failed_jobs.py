@@ -38,10 +38,17 @@ def measure_failed_jobs(fleet: Fleet) -> int:
 
 @pytest.fixture
 def small_fleet(start_redis):
-    """A fleet on a server of 8 MB. Its lease is long, because its clock runs."""
-    with closing(Fleet(start_redis("--maxmemory", "8000000"))) as fleet:
+    """A fleet on a server of 8 MB, times ``scale``. Its lease is long, because its clock runs."""
+    server = start_redis()
+    server.client.config_set("maxmemory", 8_000_000 * server.memory_scale)
+    with closing(Fleet(server)) as fleet:
         fleet.heartbeat("worker", lease=3600)
         yield fleet
+
+
+@pytest.fixture
+def scale(small_fleet: Fleet) -> int:
+    return small_fleet.redis.memory_scale
 
 
 def test_the_retention_has_defaults(fleet: Fleet):
@@ -106,11 +113,11 @@ def test_only_a_job_that_has_run_and_was_reported_is_dropped(fleet: Fleet, start
 
 @pytest.mark.parametrize(("count", "size"), [(25, 8200), (150, 600)])
 @pytest.mark.slow
-def test_all_queues_share_a_tenth_of_maxmemory(small_fleet: Fleet, count, size):
+def test_all_queues_share_a_tenth_of_maxmemory(small_fleet: Fleet, scale, count, size):
     for number in range(5):
-        fail(small_fleet, f"a*{count}", "x" * size, f"q{number}")
-    assert get_failed_budget(small_fleet.store, Retention()) == 800_000
-    assert 500_000 < measure_failed_jobs(small_fleet) <= 800_000
+        fail(small_fleet, f"a*{count * scale}", "x" * size, f"q{number}")
+    assert get_failed_budget(small_fleet.store, Retention()) == 800_000 * scale
+    assert 500_000 < measure_failed_jobs(small_fleet) / scale <= 800_000
 
 
 def test_a_server_that_hides_its_size_is_taken_to_be_small(start_redis):
@@ -128,11 +135,11 @@ def test_a_storm_in_one_queue_spares_the_failures_of_another(fleet: Fleet):
     assert (get_kept(fleet, "quiet"), get_kept(fleet)) == (("rare1", 0), ("a18 a19 a20", 17))
 
 
-def test_failed_jobs_make_room_for_a_backlog(small_fleet: Fleet):
-    small_fleet.store.set_retention(Retention(max_bytes=8_000_000), [])
-    fail(small_fleet, "a*20", "x" * 60_000)
+def test_failed_jobs_make_room_for_a_backlog(small_fleet: Fleet, scale):
+    small_fleet.store.set_retention(Retention(max_bytes=8_000_000 * scale), [])
+    fail(small_fleet, "a*20", "x" * 60_000 * scale)
     assert get_kept(small_fleet)[1] == 0
-    while small_fleet.client.info("memory")["used_memory"] < 7_000_000:
+    while small_fleet.client.info("memory")["used_memory"] < 7_000_000 * scale:
         small_fleet.client.lpush("other", "x" * 10_000)
     small_fleet.store.maintain_queues([QueueSpec("jobs")])
     assert 0 < get_kept(small_fleet)[1] < 20
@@ -159,11 +166,11 @@ def test_no_failed_job_is_dropped_before_a_slot_has_got_it_for_the_failure_path(
 
 
 @pytest.mark.parametrize("started", [False, True], ids=["never started", "not recorded"])
-def test_other_failed_jobs_have_a_budget_of_their_own(small_fleet: Fleet, started):
+def test_other_failed_jobs_have_a_budget_of_their_own(small_fleet: Fleet, scale, started):
     fail(small_fleet, "b*1")
 
     def add_failed_job(size):
-        give_up(small_fleet, size, started)
+        give_up(small_fleet, size * scale, started)
         failure = small_fleet.store.claim_report(["jobs"], 3_600_000)
         if not started:
             small_fleet.store.confirm_report(failure)
@@ -190,6 +197,7 @@ def test_an_operator_can_raise_that_budget_until_redis_is_nearly_full(small_flee
 
 
 def test_revokes_and_the_audit_log_follow_maxmemory(small_fleet: Fleet):
+    small_fleet.client.config_set("maxmemory", 8_000_000)
     store = small_fleet.store
     store.revoke([f"{number:036}" for number in range(6000)])
     for number in range(400):

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import redis
+from packaging.version import Version
 
 from celery_strategies.testing.server import ServerProcess
 from celery_strategies.upstream.broker import RESP2_OPTIONS
@@ -72,6 +73,15 @@ class RedisServer(ServerProcess):
             *(("--workers", "2") if IS_KVROCKS else storage),
         ]
         super().__init__(folder, command, ("127.0.0.1", self.port), client)
+
+    @property
+    def memory_scale(self) -> int:
+        """The factor by which a test of a nearly full server must enlarge the server and its data.
+
+        From Redis 7.4 on, Lua's heap counts toward ``maxmemory``. It grows and shrinks by about 2 MB as scripts run,
+        which would swamp a server of 10 MB. Valkey doesn't count it, and reports version 7.2.
+        """
+        return 3 if Version(self.client.info("server")["redis_version"]) >= Version("7.4") else 1
 
     def flush(self) -> None:
         """Delete all keys. Each flush would make Kvrocks slower, so it starts again without its files."""
