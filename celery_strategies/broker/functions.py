@@ -79,7 +79,7 @@ class Functions:
         return self._loaded is library
 
     def call(self, name: str, arguments: Sequence[Argument]) -> Reply:
-        """Run a function of the library that is ready. *arguments* are those of ``EVALSHA`` after the digest.
+        """Run a function of the library that is ready. *arguments* are those of ``FCALL`` after the name.
 
         After any other error than the one below, the next :meth:`is_ready` checks the server anew.
 

@@ -96,9 +96,8 @@ def _push_part(channel: Any, prefix: str, batch: Batch) -> Replies:
                         if not scripted:  # Loading it after a refusal would break the order.
                             pipeline.script_load(script.source)
                         scripted[len(pipeline)] = call
-                        pipeline.evalsha(
-                            script.sha1, 1, keys.nothing, keys.prefix, *call.get_arguments()
-                        )
+                        argv = (call.script, keys.prefix, *call.get_arguments())
+                        pipeline.evalsha(script.sha1, 1, keys.nothing, *argv)
         replies = pipeline.execute()
     return [(message, replies[index]) for index, message in scripted.items()]
 
@@ -136,8 +135,8 @@ def run_script(channel: Any, prefix: str, name: str, *arguments: str) -> Any:
     script = load_script(name, keys.names)
     try:
         with suppress(NoScriptError):
-            return client.evalsha(script.sha1, 1, keys.nothing, keys.prefix, *arguments)
-        return client.eval(script.source, 1, keys.nothing, keys.prefix, *arguments)
+            return client.evalsha(script.sha1, 1, keys.nothing, name, keys.prefix, *arguments)
+        return client.eval(script.source, 1, keys.nothing, name, keys.prefix, *arguments)
     except ResponseError as error:
         script.locate(error)
         raise

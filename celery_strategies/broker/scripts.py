@@ -1,7 +1,10 @@
 """Load the Lua scripts.
 
-Redis has no ``require``, so each script is bundled with the modules that it requires. The bundle also gets everything
-that a script shares with Python, so that no value is written twice:
+Redis has no ``require``, so scripts are bundled with the modules that they require. Nearly all scripts are in one
+bundle, and the first argument of a call names the one to run. Redis keeps each bundle and its compiled code for good,
+so a bundle for each script would take up to half of a small server.
+
+A bundle also gets everything that a script shares with Python, so that no value is written twice:
 
 - ``constants.LOCK_TTL_MS`` is replaced with that value from ``constants.py``,
 - ``models.Placement.FRONT`` with the value of that member of an enum in ``models``,
@@ -55,6 +58,8 @@ READING_SCRIPTS = ("read_limits", "read_maxmemory", "read_messages")
 _FIRST_WRITE = "redis.call('DEL', KEYS[#KEYS])\n"
 #: Redis refuses this write when it is full, as it does a plain publish.
 _PRODUCER_WRITE = "redis.call('LPUSHX', KEYS[#KEYS], '')\n"
+#: The scripts never see this argument, so their ARGV is the same as in a function.
+_TAKE_NAME = "local script_name = table.remove(ARGV, 1)\n"
 #: A function needs no first write. Redis refuses it wherever it refuses writes, and these flags allow it the rest of
 #: what a script may do.
 _FUNCTION = """register_function({{
@@ -84,7 +89,7 @@ _KEY = re.compile(rf"(?<![\w.])keys\.(\w+)(?:\(({_ARGUMENT}(?:,{_ARGUMENT})*)\))
 
 
 class Script(NamedTuple):
-    """A bundled script or library, and the digest by which Redis knows it."""
+    """A bundle of scripts or a library, and the digest by which Redis knows it."""
 
     source: str
     sha1: str
@@ -114,9 +119,34 @@ class Script(NamedTuple):
 
 @cache
 def load_script(name: str, kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
-    """Return ``<name>.lua``, preceded by the prelude and by every module that it needs."""
-    first_write = _PRODUCER_WRITE + _FIRST_WRITE if name in PRODUCER_SCRIPTS else _FIRST_WRITE
-    return _bundle("" if name in READING_SCRIPTS else first_write, _build_body(name), kombu_names)
+    """Return the bundle that contains ``<name>.lua``. A call must pass *name* before the script's own arguments.
+
+    Raises:
+        KeyError: There is no such script.
+    """
+    # Scripts get the key prefix as an argument, so the partitions of a cluster can share a bundle.
+    return _load_bundle(_get_first_writes()[name], kombu_names._replace(global_keyprefix=""))
+
+
+@cache
+def _get_first_writes() -> dict[str, str]:
+    """Return the first write of each script, sorted by name so that a bundle has the same digest on every machine."""
+    return {
+        **{name: _FIRST_WRITE for name in sorted(PATHS) if not name.startswith("_")},
+        **dict.fromkeys(PRODUCER_SCRIPTS, _PRODUCER_WRITE + _FIRST_WRITE),
+        **dict.fromkeys(READING_SCRIPTS, ""),
+    }
+
+
+@cache
+def _load_bundle(first_write: str, kombu_names: KombuNames) -> Script:
+    """Return the bundle of all scripts that begin with *first_write*."""
+    branches = (
+        f"if script_name == '{name}' then\n{_build_body(name)}end\n"
+        for name, write in _get_first_writes().items()
+        if write == first_write
+    )
+    return _bundle(first_write + _TAKE_NAME, "".join(branches), kombu_names)
 
 
 @cache

@@ -15,8 +15,10 @@ from celery_strategies.settings import LimitRule
 from celery_strategies.topics import store as topics_store
 from tests.support.worker import ROOT
 
+SCRIPT_NAMES = sorted(name for name in scripts.PATHS if name[0] != "_")
 
-@pytest.mark.parametrize("name", sorted(name for name in scripts.PATHS if name[0] != "_"))
+
+@pytest.mark.parametrize("name", SCRIPT_NAMES)
 def test_a_script_states_its_contract_and_begins_with_a_harmless_write(name):
     for section in ("ARGV", "Returns", "Safe to repeat"):
         assert f"\n-- {section}: " in read_source(name)
@@ -26,6 +28,15 @@ def test_a_script_states_its_contract_and_begins_with_a_harmless_write(name):
     first_call = re.search(r"redis\.call\(.*", load_script(name).source)[0]
     command = "LPUSHX" if name in PRODUCER_SCRIPTS else "DEL"
     assert first_call.startswith(f"redis.call('{command}', KEYS[#KEYS]")
+
+
+def test_all_scripts_together_take_little_of_a_small_server(start_redis):
+    """From Redis 7.4 on, the compiled code in Lua's heap counts toward ``maxmemory``, as the source always has."""
+    client = start_redis(keep=False).client
+    for name in SCRIPT_NAMES:
+        client.script_load(load_script(name).source)
+    heap_bytes = 1024 * client.eval("collectgarbage() return collectgarbage('count')", 0)
+    assert client.info("memory")["used_memory_scripts"] + heap_bytes < 2_000_000
 
 
 def find_state(source: str) -> list[str]:
@@ -66,25 +77,29 @@ def test_state_in_a_module_is_found(source):
     assert find_state(source)
 
 
+@pytest.fixture
+def replace_ack(monkeypatch):
+    """Return a function that replaces the text of ``ack.lua``. Bundles are not cached during the test."""
+    monkeypatch.setattr(scripts, "_load_bundle", scripts._load_bundle.__wrapped__)
+    monkeypatch.setattr(scripts, "load_script", load_script.__wrapped__)
+    return lambda body: monkeypatch.setattr(
+        scripts, "read_source", lambda file: body if file == "ack" else read_source(file)
+    )
+
+
 @pytest.mark.parametrize(
     "name", ["constants.LOCK_TLL_MS", "models.Placement.BACK", "kombu_names.sepp", "keys.wokers"]
 )
-def test_a_script_with_a_misspelled_name_cannot_be_loaded(name, monkeypatch):
-    body = f"local keys = require('keys')\nreturn {name}"
-    monkeypatch.setattr(
-        scripts, "read_source", lambda file: body if file == name else read_source(file)
-    )
+def test_a_script_with_a_misspelled_name_cannot_be_loaded(name, replace_ack):
+    replace_ack(f"local keys = require('keys')\nreturn {name}")
     with pytest.raises((AttributeError, KeyError), match=name.rpartition(".")[2]):
-        load_script(name)
+        scripts.load_script("ack")
 
 
-def test_a_script_with_a_key_that_lacks_an_argument_cannot_be_loaded(monkeypatch):
-    body = "return keys.subqueues(ids.broadcast_queue(ARGV[2], 0))"
-    monkeypatch.setattr(
-        scripts, "read_source", lambda file: body if file == "wrong" else read_source(file)
-    )
+def test_a_script_with_a_key_that_lacks_an_argument_cannot_be_loaded(replace_ack):
+    replace_ack("return keys.subqueues(ids.broadcast_queue(ARGV[2], 0))")
     with pytest.raises(ValueError, match="does not fit the template"):
-        load_script("wrong")
+        scripts.load_script("ack")
 
 
 def test_only_the_broker_and_the_features_send_redis_commands():
@@ -133,10 +148,11 @@ def test_parsing_reverses_encoding(value):
     assert type(value).parse(value.encode()) == value
 
 
-def test_a_script_cannot_use_a_constant_that_has_no_literal(monkeypatch):
+def test_a_script_cannot_use_a_constant_that_has_no_literal(monkeypatch, replace_ack):
+    replace_ack("return constants.LOCK_TTL_MS")
     monkeypatch.setattr("celery_strategies.broker.constants.LOCK_TTL_MS", [2000])
     with pytest.raises(TypeError, match=r"cannot use the value \[2000\]"):
-        load_script.__wrapped__("fetch")
+        scripts.load_script("ack")
 
 
 def test_a_running_worker_keeps_the_scripts_of_its_release(monkeypatch):

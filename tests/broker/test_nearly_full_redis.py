@@ -30,7 +30,9 @@ MAXMEMORY = 10_000_000
 
 @pytest.fixture
 def redis(start_redis):
-    return start_redis("--maxmemory", str(MAXMEMORY), keep=False)
+    server = start_redis(keep=False)
+    server.client.config_set("maxmemory", MAXMEMORY * server.memory_scale)
+    return server
 
 
 @pytest.fixture(autouse=True)
@@ -46,10 +48,12 @@ def warm_up(fleet: Fleet):
     slot.schedule(-1)
     fleet.store.promote_scheduled(["other"])
     fleet.drain("other")
+    fleet.store.close()  # Otherwise Redis frees the buffer that has received the scripts at some point of the test.
 
 
 def get_share(fleet: Fleet) -> float:
-    return fleet.client.info("memory")["used_memory"] / MAXMEMORY
+    memory = fleet.client.info("memory")
+    return memory["used_memory"] / memory["maxmemory"]
 
 
 @pytest.fixture
@@ -69,12 +73,12 @@ def build_job(app, fleet: Fleet):
 
 @pytest.fixture
 def flood(fleet: Fleet, build_job):
-    """Return a function that publishes until Redis is full to some share."""
+    """Return a function that publishes until Redis is full to some share, *step* messages at a time."""
 
-    def flood(share, queues=("jobs",), **headers):
+    def flood(share, queues=("jobs",), step=20, **headers):
         while get_share(fleet) < share:
             for queue in queues:
-                fleet.client.lpush(queue, *(build_job(**headers) for _ in range(20)))
+                fleet.client.lpush(queue, *(build_job(**headers) for _ in range(step)))
 
     return flood
 
@@ -133,17 +137,18 @@ def test_messages_that_classifying_would_double_wait_for_room(
     slot = fleet.slot()
     assert [slot.fetch() for _ in range(1000)] == names[:1000]
     assert get_share(fleet) < 0.83
-    fleet.client.config_set("maxmemory", 3 * MAXMEMORY)
+    fleet.client.config_set("maxmemory", 3 * MAXMEMORY * fleet.redis.memory_scale)
     fleet.classify()
     assert not fleet.client.exists("jobs")
 
 
 def test_messages_that_grow_a_little_are_classified_for_longer(fleet: Fleet, flood):
     fleet.store.set_queue_options("jobs", FAIR)
-    flood(0.94, argsrepr="x" * 8500)
+    flood(0.94, step=2, argsrepr="x" * 8500)
+    count = fleet.client.llen("jobs")
     fleet.classify()
-    assert 0.945 < get_share(fleet) < 0.96
-    assert fleet.client.exists("jobs")
+    assert 0 < fleet.client.llen("jobs") < count
+    assert 0.945 < get_share(fleet) < 0.97  # The last call begins below 95 %, and adds about 1 %.
 
 
 @pytest.mark.parametrize("kind", ["large", "with a shadow name", "from another language"])
@@ -314,12 +319,13 @@ def test_a_backlog_with_some_reminders_drains_although_results_take_its_memory(
     assert fleet.client.zcard(KEYS.scheduled("jobs")) == fleet.count_records() == 300
 
 
-def test_doctor_leaves_room_and_says_what_it_has_not_checked(app, fleet: Fleet, flood):
+def test_doctor_leaves_room(app, fleet: Fleet, flood):
     app.conf.worker_enable_remote_control = False
     flood(0.9)
     before = fleet.client.info("memory")["used_memory_scripts"]
-    assert any("were not checked" in finding.message for finding in run_checks(app))
+    assert any("% full" in finding.message for finding in run_checks(app))
     assert fleet.client.info("memory")["used_memory_scripts"] - before < 100_000
+    assert get_share(fleet) < 1
 
 
 def test_an_ordered_retry_keeps_its_position_before_the_backlog(fleet: Fleet, flood, build_job):

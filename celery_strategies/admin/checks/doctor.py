@@ -61,8 +61,6 @@ MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers or slots"
 MIN_BACKLOG_SHARE = 0.1
 #: About how many bytes a small job takes.
 SMALL_JOB_BYTES = 1000
-#: The free memory that the probes need. They load about 1.5 MB of scripts, which Redis then keeps.
-PROBE_BYTES = 3_000_000
 #: Seconds for which the replies of stock workers are remembered.
 POLL_INTERVAL = 60
 #: The checks that ``status`` runs.
@@ -196,22 +194,10 @@ def _check_workers(
     return found + run("stock", consumed, poll) if "stock" in scopes else found
 
 
-def _lacks_room_for_probes(store: PartitionStore) -> bool:
-    """Return whether more scripts could take a server past its limit. One that evicts makes room for them."""
-    info = store.get_server_info()
-    free = int(info.get("maxmemory", 0)) * (1 - get_memory_share(info))
-    evicts = info.get("maxmemory_policy") != "noeviction" and int(info.get("evicted_keys", 0))
-    return 0 < free < PROBE_BYTES and not evicts
-
-
 @register("probe")
 def _check_commands(store: PartitionStore) -> Iterator[Finding]:
     """Raise UnsupportedServer unless Redis accepts the commands that workers use. The other checks need them too."""
     probe_server(store)
-    if _lacks_room_for_probes(store):
-        message = "the workers' commands and keys were not checked, because that could fill Redis"
-        yield Finding.warning("server", message, "run doctor again when Redis has room")
-        return
     try:
         diagnostics.probe_worker_commands(store)
     except ResponseError as error:
@@ -250,8 +236,6 @@ def _check_subscription(app: Celery) -> Iterator[Finding]:
 @register("probe")
 def _check_keys(store: PartitionStore) -> Iterator[Finding]:
     """Report the jobs that no index lists."""
-    if _lacks_room_for_probes(store):
-        return
     for problem in repair_store(store, dry_run=True):
         yield Finding("keys", problem, "celery strategies repair")
 

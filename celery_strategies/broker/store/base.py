@@ -38,12 +38,13 @@ class BaseStore:
         """Run ``<name>.lua`` with the key prefix as its first argument. None is sent as an empty string."""
         if None in arguments:
             arguments = tuple("" if argument is None else argument for argument in arguments)
-        rest: Any = (len(keys) + 1, *keys, self.keys.nothing, self.keys.prefix, *arguments)
+        all_keys: Any = (len(keys) + 1, *keys, self.keys.nothing)
+        argv: Any = (self.keys.prefix, *arguments)
         if name in FUNCTION_SCRIPTS and self.functions:
             library = load_library(self.keys.names)
             if self.functions.is_ready(library):
                 try:
-                    return self.functions.call(name, rest)
+                    return self.functions.call(name, (*all_keys, *argv))
                 except FunctionUnavailableError:
                     pass
                 except ResponseError as error:
@@ -52,8 +53,8 @@ class BaseStore:
         script = load_script(name, self.keys.names)
         try:
             with suppress(NoScriptError):
-                return self.connection.execute("EVALSHA", script.sha1, *rest)
-            return self.connection.execute("EVAL", script.source, *rest)
+                return self.connection.execute("EVALSHA", script.sha1, *all_keys, name, *argv)
+            return self.connection.execute("EVAL", script.source, *all_keys, name, *argv)
         except ResponseError as error:
             script.locate(error)
             raise
