@@ -9,8 +9,7 @@ from typing import Any
 from kombu import Connection
 
 from celery_strategies.broker.connection import ResponseError, is_out_of_memory
-from celery_strategies.broker.publish import get_channel_keys, get_plain_client
-from celery_strategies.broker.scripts import load_script
+from celery_strategies.broker.publish import get_plain_client, run_script
 from celery_strategies.upstream import broker as upstream
 
 
@@ -26,11 +25,7 @@ def write_even_if_full(channel: Any, command: str, key: str, *arguments: str) ->
         if not is_out_of_memory(error):
             raise
     prefix = channel.global_keyprefix
-    keys = get_channel_keys(channel, prefix)
-    name = "write_when_full"
-    source = load_script(name, keys.names).source
-    argv = (name, prefix, command, key, *arguments)
-    return client.execute_command("EVAL", source, 2, key, keys.nothing, *argv)
+    return run_script(channel, prefix, "write_when_full", command, key, *arguments, keys=[key])
 
 
 def allow_declarations_when_full(connection: Connection) -> Connection:

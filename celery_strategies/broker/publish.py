@@ -126,17 +126,20 @@ def choose_partition_prefix(channel: Any, queue: str, key: str | None) -> str:
     return channel.global_keyprefix or ""
 
 
-def run_script(channel: Any, prefix: str, name: str, *arguments: str) -> Any:
+def run_script(
+    channel: Any, prefix: str, name: str, *arguments: str, keys: Sequence[str] = ()
+) -> Any:
     """Run ``<name>.lua`` over a channel. Raises the errors of redis-py, on which Kombu tries again."""
     from redis.exceptions import NoScriptError, ResponseError
 
-    keys = get_channel_keys(channel, prefix)
+    own_keys = get_channel_keys(channel, prefix)
     client = get_plain_client(channel, prefix)
-    script = load_script(name, keys.names)
+    script = load_script(name, own_keys.names)
+    rest = (len(keys) + 1, *keys, own_keys.nothing, name, prefix, *arguments)
     try:
         with suppress(NoScriptError):
-            return client.evalsha(script.sha1, 1, keys.nothing, name, keys.prefix, *arguments)
-        return client.eval(script.source, 1, keys.nothing, name, keys.prefix, *arguments)
+            return client.evalsha(script.sha1, *rest)
+        return client.eval(script.source, *rest)
     except ResponseError as error:
         script.locate(error)
         raise

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 from kombu import Connection, Exchange, Producer, Queue
 from kombu.exceptions import OperationalError
 from redis.exceptions import ResponseError
 
-from celery_strategies.broker.full_redis import allow_declarations_when_full
+from celery_strategies.broker.full_redis import allow_declarations_when_full, write_even_if_full
+from celery_strategies.broker.operations.diagnostics import probe_worker_commands
 from celery_strategies.topics.store import Subscription, SubscriptionStore
+from tests.broker.fleet import Fleet
 
 QUEUE = Queue("jobs", Exchange("orders", "topic"), "orders.*")
 
@@ -37,6 +41,29 @@ def test_a_queue_is_declared_and_deleted_as_on_a_server_with_room(start_redis, p
             assert QUEUE(channel).queue_declare().message_count == 2
             QUEUE(channel).delete()
     assert server.client.keys() == []
+
+
+def test_the_source_of_the_scripts_is_sent_only_once(start_redis):
+    server = start_redis("--maxmemory", "1")
+    with Connection(server.url) as connection:
+        for member in "abc":
+            write_even_if_full(connection.default_channel, "SADD", "bindings", member)
+    assert read_sets(server.client) == {"bindings": {"a", "b", "c"}}
+    assert server.client.info("commandstats")["cmdstat_eval"]["calls"] == 1
+
+
+def test_doctor_cleans_up_if_redis_fills_during_its_probe(start_redis, monkeypatch):
+    server = start_redis()
+    with closing(Fleet(server)) as fleet:
+        heartbeat = fleet.store.heartbeat
+
+        def fill_redis(*arguments):
+            server.client.config_set("maxmemory", 1)
+            return heartbeat(*arguments)
+
+        monkeypatch.setattr(fleet.store, "heartbeat", fill_redis)
+        probe_worker_commands(fleet.store)
+    assert server.client.keys("*doctor*") == []
 
 
 def test_subscriptions_are_saved(start_redis):

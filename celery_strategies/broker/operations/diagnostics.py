@@ -28,13 +28,12 @@ def probe_worker_commands(store: OperatorStore) -> None:
     execute = store.connection.execute
     worker_id = f"doctor-{uuid.uuid4().hex[:8]}"
     store.functions = None  # Workers must be able to fall back to scripts, and a check must leave no library behind.
-    # This writes nothing. A full server refuses it, and would otherwise keep a dead worker and its queue.
-    execute("SET", keys.worker(worker_id), "", "XX")
+    # A full server refuses only this step. If it came later, the server would keep a dead worker and its queue.
+    execute("LPUSH", keys.kombu_list(PROBE_QUEUE), json.dumps({"headers": {"tenant": "a"}}))
     store.heartbeat(worker_id, WorkerInfo(worker_id))
     store.set_queue_options(
         PROBE_QUEUE, QueueOptions(tenant_header="tenant", weight_header="weight")
     )
-    execute("LPUSH", keys.kombu_list(PROBE_QUEUE), json.dumps({"headers": {"tenant": "a"}}))
     if reservation := store.fetch(worker_id, 0, [QueueSpec(PROBE_QUEUE)], "max_len"):
         store.schedule(reservation.tag, 0)
     store.promote_scheduled([PROBE_QUEUE])
