@@ -92,7 +92,7 @@ def measure(size: int, count: int, *, stock: bool, is_foreign: bool) -> list[flo
 
         pool = "prefork" if stock else "strategies"
         with run_worker(server, 1, pool=pool, strategies_fair_share=True):
-            add_jobs(10, "jobs", 3600)  # Redis takes memory for each script that runs.
+            add_jobs(10, "jobs", 3600)  # Redis takes memory when a script first runs.
             listed = add_jobs(count, "held")
             scheduled = add_jobs(count, "jobs", 3600)
             if stock:

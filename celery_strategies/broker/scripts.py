@@ -1,7 +1,7 @@
 """Load the Lua scripts.
 
 Redis has no ``require``, so scripts are bundled with the modules that they require. Nearly all scripts are in one
-bundle, and the first argument of a call names the one to run. Redis keeps each bundle and its compiled code for good,
+bundle, and the first argument of a call names the one to run. Redis keeps each bundle and its compiled code in memory,
 so a bundle for each script would take up to half of a small server.
 
 A bundle also gets everything that a script shares with Python, so that no value is written twice:

@@ -37,7 +37,7 @@ def redis(start_redis):
 
 @pytest.fixture(autouse=True)
 def warm_up(fleet: Fleet):
-    """Redis takes memory for each script, and for each kind of command, when it first runs."""
+    """Redis takes memory for the scripts, and for each kind of command, when they first run."""
     fleet.store.set_queue_options("other", FAIR)
     fleet.publish("first*3", "other")
     fleet.classify("other")
