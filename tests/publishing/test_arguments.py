@@ -233,7 +233,7 @@ def test_after_an_error_of_the_tenant_function_only_one_jobs_calls_are_duplicate
 
 
 def test_a_key_of_its_own_does_not_join_the_jobs_of_unknown_tenants(app):
-    @app.task(shared=False)
+    @app.task(shared=False, typing=False)
     @unique(key=lambda *_: "report")
     @with_session
     def report(session, customer): ...
@@ -357,7 +357,7 @@ def test_a_wrapper_without_source_is_trusted_where_it_cannot_have_moved_the_argu
 
 
 def test_a_task_without_that_parameter_gets_no_warning(app, caplog):
-    @app.task(shared=False)
+    @app.task(shared=False, typing=False)
     @with_session
     def clean_up(session, days): ...
 
