@@ -15,10 +15,8 @@ from celery_strategies.settings import LimitRule
 from celery_strategies.topics import store as topics_store
 from tests.support.worker import ROOT
 
-SCRIPT_NAMES = sorted(name for name in scripts.PATHS if name[0] != "_")
 
-
-@pytest.mark.parametrize("name", SCRIPT_NAMES)
+@pytest.mark.parametrize("name", sorted(name for name in scripts.PATHS if name[0] != "_"))
 def test_a_script_states_its_contract_and_begins_with_a_harmless_write(name):
     for section in ("ARGV", "Returns", "Safe to repeat"):
         assert f"\n-- {section}: " in read_source(name)
@@ -28,15 +26,6 @@ def test_a_script_states_its_contract_and_begins_with_a_harmless_write(name):
     first_call = re.search(r"redis\.call\(.*", load_script(name).source)[0]
     command = "LPUSHX" if name in PRODUCER_SCRIPTS else "DEL"
     assert first_call.startswith(f"redis.call('{command}', KEYS[#KEYS]")
-
-
-def test_all_scripts_together_take_little_of_a_small_server(start_redis):
-    """From Redis 7.4 on, the compiled code in Lua's heap counts toward ``maxmemory``, as the source always has."""
-    client = start_redis(keep=False).client
-    for name in SCRIPT_NAMES:
-        client.script_load(load_script(name).source)
-    heap_bytes = 1024 * client.eval("collectgarbage() return collectgarbage('count')", 0)
-    assert client.info("memory")["used_memory_scripts"] + heap_bytes < 2_000_000
 
 
 def find_state(source: str) -> list[str]:

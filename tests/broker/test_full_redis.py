@@ -1,4 +1,4 @@
-"""A worker's declarations succeed on a full Redis, and store what Kombu would."""
+"""On a full Redis, a worker's declarations store what Kombu would. Scripts and probes leave little behind."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from redis.exceptions import ResponseError
 
 from celery_strategies.broker.full_redis import allow_declarations_when_full, write_even_if_full
 from celery_strategies.broker.operations.diagnostics import probe_worker_commands
+from celery_strategies.broker.scripts import PATHS, load_script
 from celery_strategies.topics.store import Subscription, SubscriptionStore
 from tests.broker.fleet import Fleet
 
@@ -41,6 +42,16 @@ def test_a_queue_is_declared_and_deleted_as_on_a_server_with_room(start_redis, p
             assert QUEUE(channel).queue_declare().message_count == 2
             QUEUE(channel).delete()
     assert server.client.keys() == []
+
+
+def test_all_scripts_together_take_little_of_a_small_server(start_redis):
+    """From Redis 7.4 on, the compiled code in Lua's heap counts toward ``maxmemory``, as the source always has."""
+    client = start_redis(keep=False).client
+    for name in PATHS:
+        if not name.startswith("_"):
+            client.script_load(load_script(name).source)
+    heap_bytes = 1024 * client.eval("collectgarbage() return collectgarbage('count')", 0)
+    assert client.info("memory")["used_memory_scripts"] + heap_bytes < 2_000_000
 
 
 def test_the_source_of_the_scripts_is_sent_only_once(start_redis):

@@ -48,7 +48,8 @@ def warm_up(fleet: Fleet):
     slot.schedule(-1)
     fleet.store.promote_scheduled(["other"])
     fleet.drain("other")
-    fleet.store.close()  # Otherwise Redis frees the buffer that has received the scripts at some point of the test.
+    # Free the large buffer in which Redis has received the scripts. Otherwise it would shrink in the middle of a test.
+    fleet.store.close()
 
 
 def get_share(fleet: Fleet) -> float:
@@ -144,11 +145,11 @@ def test_messages_that_classifying_would_double_wait_for_room(
 
 def test_messages_that_grow_a_little_are_classified_for_longer(fleet: Fleet, flood):
     fleet.store.set_queue_options("jobs", FAIR)
-    flood(0.94, step=2, argsrepr="x" * 8500)
+    flood(0.944, step=2, argsrepr="x" * 8500)
     count = fleet.client.llen("jobs")
     fleet.classify()
     assert 0 < fleet.client.llen("jobs") < count
-    assert 0.945 < get_share(fleet) < 0.97  # The last call begins below 95 %, and adds about 1 %.
+    assert 0.945 < get_share(fleet) < 0.96
 
 
 @pytest.mark.parametrize("kind", ["large", "with a shadow name", "from another language"])
