@@ -1,7 +1,9 @@
-"""Let a worker declare its queues on a full Redis, so that it can start and drain the server."""
+"""Let a worker declare its queues and stay connected on a full Redis, so that it can start and drain the server."""
 
 from __future__ import annotations
 
+import logging
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -11,6 +13,11 @@ from kombu import Connection
 from celery_strategies.broker.connection import ResponseError, is_out_of_memory
 from celery_strategies.broker.publish import get_plain_client, run_script
 from celery_strategies.upstream import broker as upstream
+
+logger = logging.getLogger(__name__)
+
+#: Seconds between two attempts to subscribe on a full Redis.
+SUBSCRIBE_INTERVAL = 1.0
 
 
 def write_even_if_full(channel: Any, command: str, key: str, *arguments: str) -> Any:
@@ -32,7 +39,7 @@ def allow_declarations_when_full(connection: Connection) -> Connection:
     """Make the channels of an open connection declare and delete queues on a full Redis. Return the connection.
 
     Kombu uses transactions for that, which a full Redis refuses even if they only read or delete. It also takes a lock
-    as soon as a worker has connected.
+    as soon as a worker has connected. A subscription that Redis refuses is repeated until there is room.
     """
     transport: Any = connection.transport
     if "create_channel" not in vars(transport):
@@ -55,7 +62,38 @@ def _patch_channel(channel: Any) -> Any:
     for owner, name, fallback in fallbacks:
         if hasattr(owner, name) and name not in vars(owner):
             setattr(owner, name, partial(_call, getattr(owner, name), partial(fallback, channel)))
+    if hasattr(channel, upstream.SUBSCRIBE_METHOD) and upstream.SUBSCRIBE_METHOD not in vars(
+        channel
+    ):
+        _repeat_refused_subscription(channel)
     return channel
+
+
+def _repeat_refused_subscription(channel: Any) -> None:
+    """Make a channel subscribe again later, when a full Redis has refused that, as it does from 7.4.9 on.
+
+    On an error, Celery's consumer would start over several times a second, for as long as Redis is full.
+    """
+    subscribe = getattr(channel, upstream.SUBSCRIBE_METHOD)
+    receive = getattr(channel, upstream.RECEIVE_METHOD)
+    refused_at: float | None = None
+
+    def subscribe_if_due() -> None:
+        if refused_at is None or time.monotonic() >= refused_at + SUBSCRIBE_INTERVAL:
+            subscribe()
+
+    def on_refusal(_: object) -> None:
+        nonlocal refused_at
+        if refused_at is None:
+            logger.warning(
+                "Redis is full, and refuses a subscription. Until it has room, this worker misses remote control "
+                "commands and broadcast tasks"
+            )
+        refused_at = time.monotonic()
+        upstream.forget_subscription(channel)
+
+    setattr(channel, upstream.SUBSCRIBE_METHOD, subscribe_if_due)
+    setattr(channel, upstream.RECEIVE_METHOD, partial(_call, receive, on_refusal))
 
 
 def _call(

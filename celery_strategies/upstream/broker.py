@@ -15,6 +15,9 @@ RESP2_OPTIONS: dict[str, Any] = {"protocol": 2} if redis.VERSION >= (5,) else {}
 COUNT_METHOD = "_size"
 BIND_METHOD = "_queue_bind"
 DELETE_METHOD = "_delete"
+#: Those that subscribe to its fanout exchanges, and that read one reply on the subscription's connection.
+SUBSCRIBE_METHOD = "_subscribe"
+RECEIVE_METHOD = "_receive_one"
 
 
 def get_socket(connection: AbstractConnection) -> socket:
@@ -58,6 +61,11 @@ def get_lists(channel: Any, queue: str) -> list[str]:
 def has_expiry(channel: Any, queue: str) -> bool:
     """Return whether a channel has declared a queue that expires. Older versions of Kombu ignore the option."""
     return queue in getattr(channel, "_expires", ())
+
+
+def forget_subscription(channel: Any) -> None:
+    """Make Kombu call a channel's ``SUBSCRIBE_METHOD`` before each wait, until that has sent a command."""
+    channel._in_listen = None
 
 
 def run_callbacks(consumer: Any, message: Any) -> None:

@@ -161,17 +161,20 @@ def test_closed_connections_are_replaced_without_leaking(broker, start_worker, j
 # Error replies
 
 
-def test_a_worker_starts_on_a_full_redis_and_drains_it(broker, start_worker, jobs, log):
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_worker_starts_on_a_full_redis_and_drains_it(broker, start_worker, jobs, pool):
+    """From 7.4.9 on, a full Redis also refuses the worker's subscription to remote control."""
     jobs.send(200)
     used = broker.client.info("memory")["used_memory"]
     broker.client.config_set("maxmemory", used // 2)
     with pytest.raises(ResponseError, match="maxmemory"):
         broker.client.set("one more", 1)
-    worker = start_worker(slots=2, wait=False)  # A full Redis takes no reply to a ping.
+    worker = start_worker(pool=pool, slots=2, wait=False)  # A full Redis takes no reply to a ping.
     jobs.wait()
     wait_until_done(broker)
     broker.client.config_set("maxmemory", 0)
     worker.wait_for_ping()
+    assert not re.search("Connection to broker lost|lost its connection|Traceback", worker.log())
 
 
 @pytest.mark.parametrize(

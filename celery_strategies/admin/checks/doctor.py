@@ -223,6 +223,8 @@ def _check_subscription(app: Celery) -> Iterator[Finding]:
         try:
             diagnostics.probe_subscription(connection, f"{app.conf.control_exchange}.pidbox")
         except ResponseError as error:
+            if describe_refusal(error):
+                return  # Other checks report a server that is full, for example.
             message = f"the server refuses PSUBSCRIBE, which Celery's remote control needs: {error}"
             hint = (
                 "allow it and Celery's channels for the user in broker_url, or else turn off "
