@@ -53,6 +53,8 @@ class Attempts:
         self.pool.disconnect(inuse_connections=False)
         client = Redis(connection_pool=self.pool)
         try:
+            if lacks_room:
+                _collect_garbage(client)
             _send_small_write(client)
             if lacks_room:
                 return self.size > MIN_MEMORY_SHARE * _get_maxmemory(client)
@@ -101,6 +103,15 @@ def _is_cut_off(error: BaseException | None) -> bool:
     if isinstance(error, RefusedError):
         return False
     return isinstance(error, (exceptions.ConnectionError, exceptions.TimeoutError))
+
+
+def _collect_garbage(client: Any) -> None:
+    """Free the copy of a refused request that a script has left, such as Celery's script for the part of a chord.
+
+    From Redis 7.4 on, that copy counts toward ``maxmemory``, and so keeps the server full.
+    """
+    with suppress(exceptions.ResponseError):
+        client.eval("collectgarbage()", 0)
 
 
 def _send_small_write(client: Any) -> None:

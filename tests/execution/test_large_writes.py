@@ -19,7 +19,7 @@ WITHOUT_INFO = ("--rename-command", "INFO", "")
 #: The options of a server, and a size that it cannot take.
 SERVERS = {
     "maxmemory": (("--maxmemory", "8mb"), 4 * MB),
-    "beyond maxmemory": (("--maxmemory", "4mb"), 5 * MB),
+    "beyond maxmemory": (("--maxmemory", "8mb"), 9 * MB),
     "no INFO": (("--maxmemory", "8mb", *WITHOUT_INFO, "--rename-command", "CONFIG", ""), 5 * MB),
     "bulk length": (("--proto-max-bulk-len", "1mb"), 2 * MB),
     "query buffer": (("--client-query-buffer-limit", "1mb"), 2 * MB),
