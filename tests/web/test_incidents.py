@@ -229,6 +229,8 @@ INCIDENTS = {
 
 @pytest.fixture
 def shop(app, redis, clock, timed_runs, make_worker):
+    # On a whole second, a test could end in a statistics interval of no length, whose jobs are not counted.
+    clock.advance(0.5)
     shop = Shop(app, redis, clock, make_worker)
     shop.run(3)
     yield shop
