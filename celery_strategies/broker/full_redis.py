@@ -62,9 +62,8 @@ def _patch_channel(channel: Any) -> Any:
     for owner, name, fallback in fallbacks:
         if hasattr(owner, name) and name not in vars(owner):
             setattr(owner, name, partial(_call, getattr(owner, name), partial(fallback, channel)))
-    if hasattr(channel, upstream.SUBSCRIBE_METHOD) and upstream.SUBSCRIBE_METHOD not in vars(
-        channel
-    ):
+    name = upstream.SUBSCRIBE_METHOD
+    if hasattr(channel, name) and name not in vars(channel):
         _repeat_refused_subscription(channel)
     return channel
 
@@ -75,14 +74,16 @@ def _repeat_refused_subscription(channel: Any) -> None:
     On an error, Celery's consumer would start over several times a second, for as long as Redis is full.
     """
     subscribe = getattr(channel, upstream.SUBSCRIBE_METHOD)
-    receive = getattr(channel, upstream.RECEIVE_METHOD)
     refused_at: float | None = None
 
     def subscribe_if_due() -> None:
+        pubsub = channel.subclient
+        if "parse_response" not in vars(pubsub):
+            pubsub.parse_response = partial(_call, pubsub.parse_response, on_refusal)
         if refused_at is None or time.monotonic() >= refused_at + SUBSCRIBE_INTERVAL:
             subscribe()
 
-    def on_refusal(_: object) -> None:
+    def on_refusal(*_: object) -> None:
         nonlocal refused_at
         if refused_at is None:
             logger.warning(
@@ -93,7 +94,6 @@ def _repeat_refused_subscription(channel: Any) -> None:
         upstream.forget_subscription(channel)
 
     setattr(channel, upstream.SUBSCRIBE_METHOD, subscribe_if_due)
-    setattr(channel, upstream.RECEIVE_METHOD, partial(_call, receive, on_refusal))
 
 
 def _call(

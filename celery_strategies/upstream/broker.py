@@ -15,9 +15,8 @@ RESP2_OPTIONS: dict[str, Any] = {"protocol": 2} if redis.VERSION >= (5,) else {}
 COUNT_METHOD = "_size"
 BIND_METHOD = "_queue_bind"
 DELETE_METHOD = "_delete"
-#: Those that subscribe to its fanout exchanges, and that read one reply on the subscription's connection.
+#: The one that subscribes to its fanout exchanges.
 SUBSCRIBE_METHOD = "_subscribe"
-RECEIVE_METHOD = "_receive_one"
 
 
 def get_socket(connection: AbstractConnection) -> socket:

@@ -44,6 +44,19 @@ def test_a_queue_is_declared_and_deleted_as_on_a_server_with_room(start_redis, p
     assert server.client.keys() == []
 
 
+def test_a_subscriber_sees_the_refusal_of_its_own_write(start_redis):
+    server, news = start_redis(), Queue("news", Exchange("news", "fanout"))
+    with Connection(server.url) as connection:
+        connection.connect()
+        allow_declarations_when_full(connection)
+        with connection.Consumer(news, callbacks=[lambda *_: server.client.set("one more", 1)]):
+            connection.drain_events(timeout=10)  # Until Redis has confirmed the subscription.
+            server.client.config_set("maxmemory", 1)
+            connection.Producer().publish("hello", exchange=news.exchange)
+            with pytest.raises(ResponseError, match="maxmemory"):
+                connection.drain_events(timeout=10)
+
+
 def test_all_scripts_together_take_little_of_a_small_server(start_redis):
     """From Redis 7.4 on, the compiled code in Lua's heap counts toward ``maxmemory``, as the source always has."""
     client = start_redis(keep=False).client
