@@ -81,6 +81,11 @@ def test_a_job_stops_when_redis_says_that_it_is_cancelled():
     assert history.check() == {"cancel"}
 
 
+def test_an_ignored_cancel_is_found_in_any_run_of_a_job():
+    history = Slices({"behavior": "cancel"}, "REVOKED").slice(0, [1, 2], "yield", verdict="cancel")
+    assert history.slice(0.3, [3], "cancelled", verdict="cancel").check() == {"cancel"}
+
+
 def test_a_cancelled_job_ends_as_revoked():
     history = Slices({"behavior": "cancel"}, "DELETED").slice(0, [1], "cancelled")
     assert history.check() == {"cancel"}

@@ -157,11 +157,11 @@ def check_cancels(history: History) -> Iterator[Violation]:
                 and (each.text == "cancel" or any(get_span(each).start > it.time for it in cancels))
             ]
             # A run that has failed saves its state once more, and may be told only then.
-        if told and (
-            (run.is_complete and run.end > told[0])
-            or any(step.time > told[0] for step in run.steps)
-        ):
-            yield Violation("cancel", f"{job.id} went on after its cancel", (job.id,))
+            if told and (
+                (run.is_complete and run.end > told[0])
+                or any(step.time > told[0] for step in run.steps)
+            ):
+                yield Violation("cancel", f"{job.id} went on after its cancel", (job.id,))
         result = history.results[job.id]
         is_cancelled = any(run.interruption == "cancelled" for run in runs)
         if is_cancelled and job.behavior != "cancel":
