@@ -15,7 +15,7 @@ from celery_strategies.admin.connection import connect
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.stats.models import Usage
 from tests.checker.cluster import Cluster
-from tests.checker.configuration import Configuration
+from tests.checker.configuration import MAX_STEPS, Configuration
 from tests.checker.events import EventKind
 from tests.checker.faults import Injector
 from tests.checker.keyed import KeyedProducer
@@ -77,6 +77,8 @@ def _run_faults(workload: Workload) -> None:
         injector.flush_redis()
     workload.run_backlog()
     _record_inconsistencies(workload.cluster)
+    if config.revoke:
+        _cancel_running_job(workload)
     if config.pauses:
         workload.pause()
         operator.pause_task()
@@ -95,6 +97,14 @@ def _run_faults(workload: Workload) -> None:
             workload.run(injector.rng.choice([0.1, 0.5, 1.5]))
     # A job that this does not find in time is reported as lost.
     workload.wait(operator.catch_up, 2 * config.lease + 6)
+
+
+def _cancel_running_job(workload: Workload) -> None:
+    """Cancel a job that runs alone. Among other jobs and faults, most have yielded or ended before their revoke."""
+    _drain(workload)
+    queue = workload.draw_own_queue()
+    workload.publish(workload.draw_job(behavior="cancel", queue=queue, duration=2, steps=MAX_STEPS))
+    _drain(workload)
 
 
 def _measure_recovery(workload: Workload) -> None:
