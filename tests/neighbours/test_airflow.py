@@ -6,15 +6,17 @@ import json
 import os
 import secrets
 import socket
-import sqlite3
-from contextlib import closing
+import subprocess
+import sys
 
 from tests.support.redis_server import free_port
 from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import STARTUP_TIMEOUT
 
 DAG = """
+import os
 from datetime import datetime
+from pathlib import Path
 
 from airflow.sdk import dag, task
 
@@ -25,7 +27,11 @@ def answer():
     def multiply(x, y):
         return x * y
 
-    multiply(6, 7)
+    @task
+    def save(product):
+        Path(os.environ["AIRFLOW_HOME"], "product").write_text(repr(product))
+
+    save(multiply(6, 7))
 
 
 answer()
@@ -35,6 +41,15 @@ answer()
 def is_listening(port):
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def get_final_states(env):
+    """Return the states of the DAG's finished runs."""
+    # Not from Airflow's database, whose tables change between releases.
+    command = [sys.executable, "-m", "airflow", "dags", "list-runs", "answer", "--output", "json"]
+    output = subprocess.check_output(command, env=env, text=True)
+    runs = json.loads(output.splitlines()[-1])  # Log lines may come first.
+    return [run["state"] for run in runs if run["state"] in ("success", "failed")]
 
 
 def test_the_scheduler_runs_a_dag_on_our_worker(app, redis, start_program, tmp_path):
@@ -67,17 +82,12 @@ def test_the_scheduler_runs_a_dag_on_our_worker(app, redis, start_program, tmp_p
     wait_until(lambda: is_listening(port), "the API server listens", STARTUP_TIMEOUT)
     airflow("scheduler --skip-serve-logs")
 
-    with closing(sqlite3.connect(tmp_path / "airflow.db", 20)) as database:
-        finished = "SELECT state FROM dag_run WHERE state IN ('success', 'failed')"
-        runs = wait_until(
-            lambda: database.execute(finished).fetchall(), "the DAG has run", STARTUP_TIMEOUT, 0.2
-        )
-        assert runs == [("success",)]
-        [(value,)] = database.execute("SELECT value FROM xcom WHERE task_id = 'multiply'")
-        assert json.loads(str(value)) == 42
+    states = wait_until(lambda: get_final_states(env), "the DAG has run", STARTUP_TIMEOUT, 1)
+    assert states == ["success"]
+    assert (tmp_path / "product").read_text() == "42"
 
     [stats] = app.control.inspect(timeout=20, limit=1).stats().values()
     assert stats["pool"]["implementation"].startswith("celery_strategies.")
-    assert stats["total"] == {"execute_workload": 1}
+    assert stats["total"] == {"execute_workload": 2}
     worker.terminate()
     assert wait_for_exit(worker) == 0
