@@ -20,6 +20,7 @@ from celery_strategies import (
     JobYielded,
     checkpoint,
     checkpointed,
+    debounce,
     last_checkpoint,
     limit,
 )
@@ -590,6 +591,22 @@ def test_a_job_that_has_given_up_its_lock_starts_over(
         command("jobs retry a -f")
     worker.run_for(clock, 1)
     assert "".join(done) == "01" + expected
+
+
+def test_a_debounced_job_starts_over_when_it_retries(task, clock, make_worker):
+    done = []
+
+    @task
+    @debounce(1)
+    def long():
+        for step in checkpointed(range(3)):
+            done.append(step)
+            if len(done) == 2:
+                raise long.retry(countdown=0)
+
+    long.delay()
+    make_worker().run_for(clock, 5)
+    assert done == [0, 1, 0, 1, 2]
 
 
 @pytest.mark.parametrize(("guard", "state"), [(True, "FAILURE"), (False, "SUCCESS")])
