@@ -12,6 +12,7 @@ import pytest
 from celery import chord
 from celery.exceptions import NotRegistered, WorkerLostError
 
+from celery_strategies import Client, JobSelector
 from tests.faults.conftest import wait_until_done
 from tests.support.stored import get_failed, get_failure_reasons
 from tests.support.waiting import wait_until
@@ -240,6 +241,37 @@ def test_a_worker_outlasts_an_outage_of_half_its_lease_but_not_a_long_one(
     assert log.wait(2, timeout=50) == ["pay", "pay"]
     proxy.set_mode("healthy")
     worker.wait_for_line("This worker lost its lease")
+
+
+@pytest.mark.parametrize("ends", ["within its lease", "after its lease"])
+def test_a_job_whose_worker_misses_its_terminate_succeeds_and_is_listed_as_cancelled(
+    app, broker, proxy, start, log, tmp_path, ends
+):
+    app.conf.update(strategies_history=5, task_ignore_result=False)
+    cut_off = start(broker_url=proxy.url, strategies_lease=5)
+    result = app.send_task("late_until", (str(tmp_path / "end"),), queue="jobs")
+    log.wait(1)
+    other = start()
+    wait_until(lambda: app.control.ping([other.name]), "remote control works")
+
+    def list_cancelled():
+        return [job.id for job in Client(app).list_jobs(JobSelector(states=["cancelled"])).jobs]
+
+    proxy.set_mode("cut")
+    # Celery's command reads the state and then stores REVOKED, so a success must not come in between.
+    assert app.control.revoke(result.id, terminate=True, reply=True, limit=1, timeout=30)
+    if ends == "after its lease":
+        wait_until(list_cancelled, "the other worker has recovered the job")
+    (tmp_path / "end").touch()
+    cut_off.wait_for_line("succeeded in")
+    wait_until(list_cancelled, "the other worker has recovered the job")
+    proxy.set_mode("healthy")
+    cut_off.wait_for_line("This worker lost its lease")
+    wait_until_done(broker)
+
+    assert log.read() == ["first"]
+    assert list_cancelled() == [result.id]
+    assert app.AsyncResult(result.id).state == "SUCCESS"
 
 
 @pytest.fixture
