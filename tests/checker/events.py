@@ -96,6 +96,17 @@ class Job(NamedTuple):
     #: Into how many steps its duration is divided. After each, the number of finished steps is its checkpoint.
     steps: int = 0
 
+    @property
+    def may_be_discarded(self) -> bool:
+        """Whether the job is revoked or cancelled at some point, can expire, or can be superseded."""
+        return (
+            self.behavior in ("revoke", "terminate", "cancel")
+            or self.is_revoked_late
+            or self.operation == "cancel"
+            or self.expires is not None
+            or self.task == "debounced"
+        )
+
 
 class Event(NamedTuple):
     """One line of a history."""

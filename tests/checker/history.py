@@ -219,9 +219,16 @@ class History:
             return (job.queue,)
         return (job.queue, job.tenant) if self.config.sharing == "groups" and job.tenant else None
 
-    def has_outlived_its_end(self, job: Job) -> bool:
-        """Return whether a revoked job has run on after its worker's lease. Recovering it has ended it as revoked."""
-        return job.is_revoked_late and any(run.lost_lease for run in self.runs_by_job[job.id])
+    def has_result_of_lost_run(self, job: Job) -> bool:
+        """Return whether a job may have been discarded after the loss of a run, and yet have that run's result.
+
+        Celery never overwrites a success, so it is enough that the run was not acknowledged. Any other result must
+        be stored after the discard, by a run that has outlived its lease.
+        """
+        has_succeeded = self.results[job.id] == "SUCCESS"
+        return job.may_be_discarded and any(
+            run.lost_lease or (has_succeeded and run.losses) for run in self.runs_by_job[job.id]
+        )
 
     def find_lease_logs(self, worker: str) -> list[Event]:
         """Return the log lines, of any worker, that report the end of a worker's lease."""

@@ -92,6 +92,40 @@ def test_a_revoke_does_not_hide_the_failure_of_a_running_job():
     assert not history.add(1, "errback", "a").check()
 
 
+REASONS_TO_DISCARD = [
+    {"behavior": "terminate"},
+    {"behavior": "revoke"},
+    {"behavior": "cancel"},
+    {"is_revoked_late": True},
+    {"operation": "cancel"},
+    {"expires": 5},
+    {"task": "debounced"},
+]
+
+
+@pytest.mark.parametrize("loss", ["lease", "death", None])
+@pytest.mark.parametrize("reason", [*REASONS_TO_DISCARD, {}], ids=str)
+def test_a_job_that_has_succeeded_is_discarded_only_with_a_reason_and_after_a_loss(reason, loss):
+    history = Builder(keeps_history=True).publish("a", **reason).run("a", 1, 4)
+    if loss == "lease":
+        history.cut(1.1, 7)
+    elif loss == "death":
+        history.kill(4.1, "container")
+    expect(history.add(30, "discarded", "a"), "kept cancellation", unless=reason and loss)
+
+
+@pytest.mark.parametrize("loss", ["lease", "death"])
+@pytest.mark.parametrize("reason", [{"is_revoked_late": True}, {"expires": 5}, {}], ids=str)
+def test_a_failure_outlasts_a_discard_only_if_the_job_has_outlived_its_lease(reason, loss):
+    history = Builder().publish("a", result="FAILURE PlannedError", behavior="fail", **reason)
+    history.run("a", 0, 4).add(4, "errback", "a")
+    if loss == "lease":
+        history.cut(0.1, 6)
+    else:
+        history.kill(4.1, "container")
+    expect(history, "G1 not kept", unless=reason and loss == "lease")
+
+
 def test_a_stock_worker_may_lose_a_job_only_if_redis_fails():
     history = Builder().publish("a", result="PENDING").add(0, "stock", "a")
     assert history.check() == {"G1 lost before its start"}

@@ -97,8 +97,7 @@ def _is_result_justified(history: History, job: Job) -> bool:
             # A lost run is not repeated. And in each other worker, Celery's command may overwrite the failure.
             return any(run.losses for run in runs) or bool(history.select("errback", job.id))
         case ["REVOKED", *_]:
-            is_revoked = job.behavior in ("revoke", "terminate", "cancel")
-            return is_revoked or job.expires is not None or job.operation == "cancel"
+            return job.may_be_discarded
         case ["FAILURE", _] if job.operation == "retry" and history.select("operation", job.id):
             return True  # The retry has removed the evidence.
         case ["FAILURE", _] if history.select("aborted", job.id) or _may_fail_chord(history, job):
@@ -217,7 +216,7 @@ def check_failed_jobs(history: History) -> Iterator[Violation]:
             error in KEPT_ERRORS
             and _is_result_justified(history, job)
             and not (kept or history.select("aborted", job.id))
-            and not history.has_outlived_its_end(job)
+            and not history.has_result_of_lost_run(job)
         ):
             yield Violation("G1 not kept", f"{job.id} failed with {error}, but is gone", (job.id,))
         expected = {"fail": "PlannedError", "overrun": "TimeLimitExceeded"}.get(job.behavior)

@@ -97,7 +97,7 @@ def check_succeeded_jobs(history: History) -> Iterator[Violation]:
         if not history.select("success", event.job):
             yield Violation("kept success", f"{event.job} has not succeeded", (event.job,))
     for event in history.select("discarded"):
-        if not event.job or history.has_outlived_its_end(history.jobs[event.job]):
+        if not event.job or history.has_result_of_lost_run(history.jobs[event.job]):
             continue
         if not history.results[event.job].startswith("REVOKED"):
             yield Violation(
