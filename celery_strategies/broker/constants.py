@@ -173,8 +173,18 @@ FALLBACK_FAILED_BYTES = 2_500_000
 #: See ``_retention.lua`` and ``_classifier.lua``.
 NEARLY_FULL = 0.8
 
+# Floods
+
+#: A *fan-out* is a run of a job that publishes more jobs than this by its own calls.
+FAN_OUT_JOBS = 100
+#: Celery's own tasks that publish the next part of a canvas. They are no fan-outs, however large that part is.
+CANVAS_TASKS = ("celery.chord_unlock", "celery.chunks")
+
 # The bounds of one script call
 
+#: The new messages of a queue that a count reads for their tenant. Workers classify them within moments, so more are
+#: rarely left.
+MAX_COUNTED_MESSAGES = 1000
 #: The reservations of a stopped or dead worker that one call settles.
 UNREGISTER_BATCH_SIZE = 25
 #: The jobs that one call deletes in a purge.

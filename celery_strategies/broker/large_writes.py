@@ -39,6 +39,8 @@ class Attempts:
     #: The bytes of the last attempt's request if it was large, or else 0, and its redis-py pool.
     size: int = 0
     pool: Any = None
+    #: The bytes of all requests of the last attempt.
+    sent: int = 0
     #: How many attempts seem to have failed because of the size.
     rejections: int = 0
 
@@ -80,7 +82,7 @@ current_write = ContextVar[Attempts | None]("current_write", default=None)
 
 
 def measure_requests(connection: Any, pool: Any) -> None:
-    """Make a redis-py connection note its large requests in ``current_write``, once."""
+    """Make a redis-py connection note the size of its requests in ``current_write``, once."""
     if "send_packed_command" in vars(connection):
         return
     send = connection.send_packed_command
@@ -89,6 +91,7 @@ def measure_requests(connection: Any, pool: Any) -> None:
         write = current_write.get()
         if write and isinstance(command, (list, tuple)):
             size = sum(map(len, command))
+            write.sent += size
             if size >= MIN_LARGE_SIZE:
                 write.size, write.pool = size, pool
         return send(command, *args, **options)

@@ -135,6 +135,10 @@ class TaskDelivery(Delivery):
     has_timed_out = False
     #: Whether the job has called ``retry()``. With ``throw=False``, the tracer's result does not show that.
     has_retried = False
+    #: How many jobs the task's function has published by its own calls, and their bytes.
+    published_jobs = published_bytes = 0
+    #: Whether one of those calls has failed on a full Redis, because the job is a fan-out.
+    has_met_full_redis = False
 
     # Set when the task's function has ended
 

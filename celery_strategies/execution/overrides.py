@@ -11,7 +11,11 @@ from typing import Any
 
 from celery import Celery, signals
 
-from celery_strategies.broker.constants import FIRST_SENT_AT_PROPERTY, SENT_AT_PROPERTY
+from celery_strategies.broker.constants import (
+    CANVAS_TASKS,
+    FIRST_SENT_AT_PROPERTY,
+    SENT_AT_PROPERTY,
+)
 from celery_strategies.broker.idle_connections import watch_publisher
 from celery_strategies.broker.models import EarlierRuns, RunOutcome, with_sequence_header
 from celery_strategies.execution.coroutines import defer_retry
@@ -25,8 +29,6 @@ from celery_strategies.publishing.workflows import inherit_workflow
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.utils import override_item
 
-#: Celery's own tasks that publish the next part of a canvas.
-CANVAS_TASKS = ("celery.chord_unlock", "celery.chunks")
 #: While the main process reports the death of a child: what the retry of ``retry_on_worker_lost`` would inherit.
 #: None if the job is revoked, so that its retry is not published.
 lost_job_properties = ContextVar[Mapping[str, object] | None](

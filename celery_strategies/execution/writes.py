@@ -3,13 +3,15 @@
 Celery would fail the job. The slot would then fetch and fail the next one, and so turn a backlog into failures. A slot
 that waits keeps its reservation and fetches nothing. A time limit ends the wait of a task that is still running. Code
 outside a slot, such as the main process, gets the error. So does a write that is too large, which no wait would help.
+
+A fan-out does not wait for room either. It may be what has filled Redis, and would take each byte that becomes free.
 """
 
 from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import count
 from typing import Any, TypeVar
@@ -22,6 +24,7 @@ from kombu.exceptions import OperationalError
 from kombu.utils.encoding import safe_repr
 
 from celery_strategies.broker.connection import is_read_only
+from celery_strategies.broker.constants import FAN_OUT_JOBS, WORKFLOW_PROPERTY
 from celery_strategies.broker.idle_connections import is_unsent
 from celery_strategies.broker.large_writes import (
     MAX_REJECTIONS,
@@ -39,8 +42,10 @@ from celery_strategies.errors import MAX_QUOTED_LENGTH, truncate_line
 from celery_strategies.execution import coroutines
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery, held_delivery
+from celery_strategies.execution.states import Progress
 from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL
 from celery_strategies.upstream.worker import wrap_clients
+from celery_strategies.utils import format_count
 
 logger = get_logger(__name__)
 
@@ -50,6 +55,8 @@ T = TypeVar("T")
 DELAY_STEP = 0.1
 #: The longest such delay, in seconds.
 MAX_DELAY = 1.0
+#: A run that has published this many bytes is a fan-out too, however few jobs those are.
+FAN_OUT_BYTES = 3_000_000
 FULL_REMEDY = (
     ". To make room, run `celery strategies jobs cancel` with --tenant or --queue. "
     "`celery strategies doctor` names the largest backlog"
@@ -89,7 +96,7 @@ def repeat_write(
 
 def _attempt(write: Callable[[], T], attempts: Attempts) -> T:
     """Call *write* once. Replace its error if it has often seemed too large."""
-    attempts.size = 0
+    attempts.size = attempts.sent = 0
     try:
         return write()
     except Exception as error:
@@ -172,6 +179,14 @@ def repeat_publish(app: Celery, send_task: Callable[..., T], /, *args: object, *
     A message whose connection has failed may have arrived. Celery resends it by default, but only for half a second.
     This goes on until Redis is back, unless the app or the call has its own rule for retries.
     """
+    caller = _get_calling_job(options)
+
+    def publish_and_count() -> T:
+        result = publish()
+        if caller and (attempts := current_write.get()):
+            caller.published_jobs += 1
+            caller.published_bytes += attempts.sent
+        return result
 
     def publish() -> T:
         try:
@@ -189,13 +204,41 @@ def repeat_publish(app: Celery, send_task: Callable[..., T], /, *args: object, *
             producer.channel.pool.disconnect()
 
     def describe(error: BaseException | None) -> str | None:
+        if caller and _is_fan_out(caller) and describe_refusal(error) == FULL:
+            _log_fan_out(caller)
+            return None
         policy = options.get("retry_policy") or app.conf.task_publish_retry_policy
         may_resend = options.get("retry", app.conf.task_publish_retry) is not False
         if may_resend and policy == DEFAULTS["task_publish_retry_policy"]:
             return describe_refusal(error) or describe_outage(error)
         return describe_refusal(error)
 
-    return repeat_write(publish, disconnect, describe)
+    return repeat_write(publish_and_count, disconnect, describe)
+
+
+def _get_calling_job(options: Mapping[str, object]) -> TaskDelivery | None:
+    """Return the job whose own call a publish is. Its retry, its replacement and its next steps are Celery's calls."""
+    delivery = get_current_delivery()
+    if not isinstance(delivery, TaskDelivery) or delivery.progress is not Progress.IN_FUNCTION:
+        return None
+    return None if options.get("retries") or WORKFLOW_PROPERTY in options else delivery
+
+
+def _is_fan_out(delivery: TaskDelivery) -> bool:
+    return delivery.published_jobs >= FAN_OUT_JOBS or delivery.published_bytes >= FAN_OUT_BYTES
+
+
+def _log_fan_out(delivery: TaskDelivery) -> None:
+    """Log why a job gets the error of a full Redis. The task may catch that and go on, so only once for each run."""
+    if not delivery.has_met_full_redis:
+        delivery.has_met_full_redis = True
+        logger.error(
+            "Task %s[%s] has published %s, and Redis is full. The job gets the error, because waiting for room would "
+            "leave none for other jobs. Set strategies_max_backlog to keep one tenant from filling Redis",
+            delivery.request.type,
+            delivery.request.id,
+            format_count(delivery.published_jobs),
+        )
 
 
 def _describe_unsent(error: BaseException | None) -> str | None:

@@ -9,6 +9,8 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery, chain, chord, group
 from celery.exceptions import SoftTimeLimitExceeded
+from kombu.exceptions import OperationalError
+from redis import ResponseError
 
 from celery_strategies import Client, JobState, unique
 from celery_strategies.admin.checks.doctor import run_checks
@@ -116,6 +118,67 @@ def test_a_job_is_continued_once_redis_has_room(
     assert calls == expected
     assert server.client.keys("*:failed") == []
     assert caplog.text.count("because Redis is full. The slot keeps the job") == 1
+
+
+@pytest.fixture
+def flood(app, server, calls, make_worker, on_wait):
+    """Run a job that publishes some jobs, fills Redis, and then calls a function. Return how often it has waited."""
+
+    def flood(count, then, size=1, **options):
+        @app.task(name="flood", bind=True, shared=False, ignore_result=True)
+        def publish_jobs(self):
+            for _ in range(count):
+                app.send_task("note", ["x" * size], queue="other")
+            server.client.config_set("maxmemory", 1)
+            try:
+                then(self)
+            except (OperationalError, ResponseError) as error:
+                calls.append("maxmemory" in str(error))
+
+        waits = []
+        on_wait(lambda: waits.append(server.client.config_set("maxmemory", 0)))
+        publish_jobs.apply_async(**options)
+        make_worker().step()
+        return len(waits)
+
+    return flood
+
+
+@pytest.mark.parametrize(
+    ("count", "size", "is_fan_out"),
+    [(99, 1, False), (100, 1, True), (10, 200_000, False), (12, 200_000, True)],
+)
+def test_a_fan_out_gets_the_error_of_a_full_redis(
+    app, flood, calls, caplog, count, size, is_fan_out
+):
+    waits = flood(count, lambda _: app.send_task("note", [1]), size)
+    assert (waits, calls) == ((0, [True]) if is_fan_out else (1, []))
+    assert caplog.text.count("Set strategies_max_backlog") == is_fan_out
+
+
+@pytest.mark.parametrize("way", ["retry", "replacement", "callback", "errback"])
+def test_a_fan_out_waits_for_room_to_continue_its_workflow(app, server, flood, calls, way):
+    note = app.signature("note", [1], immutable=True)
+    then, options = {
+        "retry": (lambda task: task.retry(countdown=0), {}),
+        "replacement": (lambda task: task.replace(note), {}),
+        "callback": (lambda _: None, {"link": note}),
+        "errback": (lambda _: 1 / 0, {"link_error": note}),
+    }[way]
+    assert (flood(100, then, **options), calls, server.client.llen("jobs")) == (1, [], 1)
+
+
+def test_a_fan_out_waits_for_a_redis_that_refuses_writes_for_another_reason(
+    app, server, flood, calls, on_wait
+):
+    def publish_to_a_lone_primary(_):
+        server.client.config_set("maxmemory", 0)
+        server.client.config_set("min-replicas-to-write", 1)
+        on_wait(lambda: server.client.config_set("min-replicas-to-write", 0))
+        app.send_task("note", [1])
+
+    flood(100, publish_to_a_lone_primary)
+    assert (calls, server.client.llen("jobs")) == ([], 1)
 
 
 @pytest.mark.parametrize(
