@@ -16,6 +16,7 @@ from celery import Celery
 
 from celery_strategies.deduplication.declarations import debounce, unique
 from celery_strategies.errors import (
+    BacklogFullError,
     CheckpointError,
     FairShareError,
     ImproperlyConfigured,
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
 __all__ = (
     "NO_TENANT",
     "Backlog",
+    "BacklogFullError",
     "Backoff",
     "CheckpointError",
     "Client",

@@ -26,6 +26,45 @@ class FairShareError(StrategiesError, ValueError):
     """
 
 
+class BacklogFullError(StrategiesError):
+    """Nothing was published, because a tenant would have more jobs waiting than `strategies_max_backlog` allows.
+
+    Attributes:
+        tenant: The tenant's name, as a string.
+        queue: The queue's name.
+        count: How many of the tenant's jobs were found waiting in that queue, in any state.
+        limit: The queue's value of `strategies_max_backlog`.
+        size: How many jobs the call would have added to those. It is 1, except for a group or a batch.
+
+    Example:
+        ```python
+        try:
+            export.delay(customer)
+        except BacklogFullError:
+            return HttpResponse(status=429)
+        ```
+    """
+
+    def __init__(self, tenant: str, queue: str, count: int, limit: int, size: int = 1) -> None:
+        # A result backend creates the exception again from these arguments.
+        super().__init__(tenant, queue, count, limit, size)
+        self.tenant = tenant
+        self.queue = queue
+        self.count = count
+        self.limit = limit
+        self.size = size
+
+    def __str__(self) -> str:
+        return (
+            f"cannot add {self.size:,} to the {self.count:,} jobs that tenant {self.tenant!r} has waiting in queue "
+            f"{self.queue!r}, because strategies_max_backlog is {self.limit:,}"
+        )
+
+    def __repr__(self) -> str:
+        """Return the message too, since Celery logs an exception in this form."""
+        return f"{type(self).__name__}({str(self)!r})"
+
+
 class LimitError(StrategiesError, ValueError):
     """A limit's ``key`` or ``cost`` failed for a job, the cost is too high, or ``settle_cost`` was misused."""
 

@@ -48,6 +48,7 @@ SETTINGS = {
     "fair_concurrency_header",
     "event_fair_share",
     "limits",
+    "max_backlog",
     "group_mode",
     "group_key",
     "group_key_header",

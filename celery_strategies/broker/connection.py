@@ -17,6 +17,7 @@ from hiredis import pack_command
 from redis.connection import AbstractConnection as AbstractConnection
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import OutOfMemoryError
+from redis.exceptions import RedisError as RedisError
 from redis.exceptions import ResponseError as ResponseError
 
 Argument: TypeAlias = str | bytes | int | float

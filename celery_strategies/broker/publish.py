@@ -3,7 +3,7 @@
 Every producer imports this module, so it imports redis-py only when it is used.
 
 Kombu's channel has one key prefix. A cluster's channel has several, each on its own shard. It then provides
-``choose_key_prefix`` and ``get_plain_client``.
+``choose_key_prefix``, ``get_key_prefixes`` and ``get_plain_client``.
 """
 
 from __future__ import annotations
@@ -102,17 +102,18 @@ def _push_part(channel: Any, prefix: str, batch: Batch) -> Replies:
     return [(message, replies[index]) for index, message in scripted.items()]
 
 
-def get_plain_client(channel: Any, prefix: str | None = None) -> Any:
+def get_plain_client(channel: Any, prefix: str | None = None, *, wait: bool = True) -> Any:
     """Return a client on a channel's connections. Kombu's own adds the key prefix to only some commands.
 
     Args:
         channel: A channel of Kombu's Redis transport.
         prefix: On a cluster, the key prefix whose shard to reach. By default, the channel's own.
+        wait: On a cluster, whether a command waits for the failover of that shard.
     """
     from redis import Redis
 
     if hasattr(channel, "get_plain_client"):
-        return channel.get_plain_client(prefix or channel.global_keyprefix)
+        return channel.get_plain_client(prefix or channel.global_keyprefix, wait=wait)
     client = vars(channel).get("strategies_client")
     if client is None or client.connection_pool is not channel.pool:
         client = vars(channel)["strategies_client"] = Redis(connection_pool=channel.pool)
@@ -126,14 +127,29 @@ def choose_partition_prefix(channel: Any, queue: str, key: str | None) -> str:
     return channel.global_keyprefix or ""
 
 
+def get_partition_prefixes(channel: Any, queue: str | None) -> list[str]:
+    """Return the key prefixes of a queue's partitions, or of all. Only a cluster's channel has several."""
+    if hasattr(channel, "get_key_prefixes"):
+        return channel.get_key_prefixes(queue)
+    return [channel.global_keyprefix or ""]
+
+
 def run_script(
-    channel: Any, prefix: str, name: str, *arguments: str, keys: Sequence[str] = ()
+    channel: Any,
+    prefix: str,
+    name: str,
+    *arguments: str,
+    keys: Sequence[str] = (),
+    wait: bool = True,
 ) -> Any:
-    """Run ``<name>.lua`` over a channel. Raises the errors of redis-py, on which Kombu tries again."""
+    """Run ``<name>.lua`` over a channel. Raises the errors of redis-py, on which Kombu tries again.
+
+    *wait* is as for :func:`get_plain_client`.
+    """
     from redis.exceptions import NoScriptError, ResponseError
 
     own_keys = get_channel_keys(channel, prefix)
-    client = get_plain_client(channel, prefix)
+    client = get_plain_client(channel, prefix, wait=wait)
     script = load_script(name, own_keys.names)
     rest = (len(keys) + 1, *keys, own_keys.nothing, name, prefix, *arguments)
     try:

@@ -146,10 +146,11 @@ class Channel(_KombuChannel):
         """Raise UniqueKeyError if a call of a unique task to this queue would miss its duplicates."""
         routes.validate_unique_call(task, queue, self.partition_map)
 
-    def get_plain_client(self, key_prefix: str) -> redis.Redis:
+    def get_plain_client(self, key_prefix: str, *, wait: bool = True) -> redis.Redis:
         """Return a client for the partition that has a key prefix. Unlike Kombu's, it does not add the prefix."""
         client = RetryingClient(connection_pool=self._get_partition_pool(key_prefix))
-        client.failover_timeout = self.cluster.failover_timeout
+        if wait:
+            client.failover_timeout = self.cluster.failover_timeout
         return client
 
     # Pub/Sub, which any node accepts, even one that has left the cluster and so passes nothing on.

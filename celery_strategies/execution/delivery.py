@@ -73,6 +73,7 @@ from celery_strategies.execution.shield import shielded
 from celery_strategies.execution.states import CancelState, Progress, TraceResult
 from celery_strategies.features import get_features
 from celery_strategies.ipc.table import Phase
+from celery_strategies.publishing.backlog_limit import begin_run, end_run
 from celery_strategies.publishing.parents import RunningJob
 from celery_strategies.upstream import worker as upstream
 
@@ -306,6 +307,9 @@ class TaskDelivery(Delivery):
         """Handle the tracer's call of the task's function."""
         self.hooks.on_call(args, kwargs)
         self.progress = Progress.IN_FUNCTION
+        if self.context.settings.max_backlog:
+            # A retry loses the job's locks, and so starts over.
+            begin_run(self.request.task, keeps_checkpoints=not self.locks)
 
     def on_return(self, error: BaseException | None) -> None:
         """Handle the end of the task's function.
@@ -315,6 +319,7 @@ class TaskDelivery(Delivery):
         """
         if self.progress is Progress.IN_FUNCTION:
             self.progress = Progress.AFTER_FUNCTION
+        end_run()
         try:
             self.hooks.on_return(error)
             self._apply_cancel(error)

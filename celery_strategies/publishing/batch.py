@@ -15,6 +15,7 @@ from celery.canvas import Signature
 from celery.result import AsyncResult
 
 from celery_strategies.broker.publish import Batch, push_messages
+from celery_strategies.publishing.backlog_limit import admit_whole
 from celery_strategies.upstream.app import capture_messages
 
 #: As many as Celery's default ``broker_pool_limit`` lets publish at once.
@@ -36,6 +37,7 @@ async def publish(*signatures: Signature) -> list[AsyncResult]:
         One result per signature, in the same order. A merged call gets the result of the existing job.
 
     Raises:
+        BacklogFullError: The tasks do not fit into ``strategies_max_backlog``. None of them was published.
         FairShareError: A tenant or group is invalid and ``strategies_strict`` is enabled.
         kombu.exceptions.OperationalError: The connection failed. Some of the tasks may have been
             published.
@@ -65,7 +67,7 @@ def publish_batch(signatures: Sequence[Signature]) -> list[AsyncResult]:
         return []
     app = signatures[0].app
     messages: Batch = defaultdict(list)
-    with app.producer_pool.acquire(block=True) as producer:
+    with admit_whole(app, signatures), app.producer_pool.acquire(block=True) as producer:
         channel = producer.channel
         previous = current_batch.set(messages)
         try:

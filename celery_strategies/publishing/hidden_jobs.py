@@ -21,7 +21,11 @@ from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.queries import count_due, has_own_keys
 from celery_strategies.broker.operations.store import OperatorStore
-from celery_strategies.broker.publish import get_channel_keys, get_plain_client
+from celery_strategies.broker.publish import (
+    get_channel_keys,
+    get_partition_prefixes,
+    get_plain_client,
+)
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.settings import read_settings
@@ -142,10 +146,8 @@ def _locate(channel: Any, queue: str) -> tuple[list[OperatorStore], tuple[int, .
 
 
 def _borrow_stores(channel: Any, queue: str | None = None) -> list[OperatorStore]:
-    """Return the stores of a queue's partitions, or of all. Only a cluster's channel has several."""
-    if hasattr(channel, "get_key_prefixes"):
-        return [_borrow_store(channel, prefix) for prefix in channel.get_key_prefixes(queue)]
-    return [_borrow_store(channel, channel.global_keyprefix)]
+    """Return the stores of a queue's partitions, or of all."""
+    return [_borrow_store(channel, prefix) for prefix in get_partition_prefixes(channel, queue)]
 
 
 def _borrow_store(channel: Any, prefix: str) -> OperatorStore:

@@ -238,6 +238,17 @@ def has_limits(task: Task, configured: LimitSettings) -> bool:
     return bool(_get_declarations(task, configured) or get_rate_limit(task).rule.interval_ms)
 
 
+def has_lock(task: Task, configured: LimitSettings) -> bool:
+    """Return whether one of a task's limits lets only one job run at a time."""
+    return any(
+        _configure(
+            declaration.rule, configured.tasks.get(declaration.name or task.name)
+        ).concurrency
+        == 1
+        for declaration in _get_declarations(task, configured)
+    )
+
+
 def get_limit_names(task: Task, configured: LimitSettings) -> list[str]:
     """Return the names of a task's limits. They have the placeholders ``[TENANT]`` and ``[KEY]``."""
     return [

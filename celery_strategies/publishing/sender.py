@@ -1,7 +1,7 @@
 """Wrap Celery's task sender to set the priority, tenant and group of each message.
 
 This code runs in every ``.delay()``. It adds fields to the message, and leaves the publishing to Celery and Kombu. Only
-a message that may reach a queue with priority levels needs more: see ``StrategiesSender.__call__``.
+``strategies_max_backlog`` needs more, and a message that may reach a queue with priority levels.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from kombu.utils.functional import maybe_list
 
 from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY
 from celery_strategies.errors import FairShareError, ImproperlyConfigured, truncate_line
+from celery_strategies.publishing.backlog_limit import BacklogLimit
 from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.errbacks import (
     PARENT_OPTION,
@@ -97,12 +98,29 @@ class StrategiesSender:
         steps = (app.conf.broker_transport_options or {}).get("priority_steps")
         #: Without a step 0, Kombu puts even a message without a priority in the list of another step.
         self._lacks_step_zero = 0 not in (steps or [0])
+        self.backlog_limit = BacklogLimit(app, settings) if settings.max_backlog else None
 
     def __call__(
         self, producer: Producer, name: str, message: task_message, **options: Any
     ) -> object:
         """Publish a task message. The arguments are those of Celery's ``send_task_message``."""
         message, queue, levels = self.prepare(name, message, options)
+        if self.backlog_limit is None:
+            return self._publish(producer, name, message, queue, levels, options)
+        fields = message.body if isinstance(message.body, dict) else message.headers
+        with self.backlog_limit.admit_message(producer, fields, options):
+            return self._publish(producer, name, message, queue, levels, options)
+
+    def _publish(
+        self,
+        producer: Producer,
+        name: str,
+        message: task_message,
+        queue: Queue | None,
+        levels: int | None,
+        options: dict[str, Any],
+    ) -> object:
+        """Publish a message that :meth:`prepare` has returned."""
         options[SENT_AT_PROPERTY] = now = round(time.time(), 6)
         if self._header_specs:
             options["headers"][SENT_AT_HEADER] = round(now, 3)

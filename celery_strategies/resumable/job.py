@@ -19,7 +19,7 @@ from itertools import count
 from typing import Any
 
 from celery import Task
-from celery.exceptions import Ignore, SoftTimeLimitExceeded, TaskPredicate
+from celery.exceptions import Ignore, Retry, SoftTimeLimitExceeded, TaskPredicate
 from celery.utils.log import get_logger
 from celery.worker.state import task_ready
 from kombu.serialization import dumps
@@ -30,8 +30,22 @@ from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, DUE_AT_PROPE
 from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, Envelope, encode_properties
 from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.broker.store import Store
-from celery_strategies.consumer.outcomes import Aborted, Ending, Failed, Lost, Outcome, Requeued
-from celery_strategies.errors import CheckpointError, JobCancelled, JobInterrupted, JobYielded
+from celery_strategies.consumer.outcomes import (
+    Aborted,
+    Ending,
+    Failed,
+    Finished,
+    Lost,
+    Outcome,
+    Requeued,
+)
+from celery_strategies.errors import (
+    BacklogFullError,
+    CheckpointError,
+    JobCancelled,
+    JobInterrupted,
+    JobYielded,
+)
 from celery_strategies.execution import coroutines
 from celery_strategies.execution.coroutines import DONE, Reply
 from celery_strategies.execution.current import get_current_delivery
@@ -42,6 +56,7 @@ from celery_strategies.execution.shield import shielded
 from celery_strategies.execution.states import CancelState, Progress, TraceResult
 from celery_strategies.execution.tasks import wrap_once
 from celery_strategies.ipc.table import Phase
+from celery_strategies.publishing.backlog_limit import note_checkpoint
 from celery_strategies.resumable.checkpointer import NO_STATE, Checkpointer, Loop
 from celery_strategies.resumable.models import Checkpoint, Competition, Verdict
 from celery_strategies.resumable.options import get_checkpoint_timeout, get_time_slice
@@ -91,6 +106,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
     _verdict = Verdict.CONTINUE
     _has_seen_stop = False
     _is_closed = False
+    #: Whether the job has ended with a retry, in order to go on when its tenant's backlog has room.
+    _waits_for_room = False
 
     def __init__(self, delivery: TaskDelivery) -> None:
         request = delivery.request
@@ -139,6 +156,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
             if not self._is_closed:
                 self._delivery.set_hard_deadline(self._timeout)
                 self._state = serialized or self._state
+                if serialized:
+                    note_checkpoint(can_resume=serialized != NO_STATE)
                 if serialized and serialized == self._loaded_state:
                     self._catch_up_time = self._get_elapsed()
                 self.progress = self.progress if progress is None else progress
@@ -151,6 +170,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
     def begin_loop(self, loop: Loop) -> tuple[Any, Loop]:
         """Also begin the time slice of a job that resumes, which has so far only repeated its setup."""
         position, loop = super().begin_loop(loop)
+        note_checkpoint(can_resume=True)
         if position is not None and self._time_slice:
             self._catch_up_time = self._get_elapsed()
         return position, loop
@@ -163,6 +183,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
         """
         if self.loop and not self._is_closed:
             super().end_loop()
+            note_checkpoint(can_resume=False)
             return Reply(self._start_call(can_resume=False))
         return DONE
 
@@ -338,6 +359,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
             raise Ignore("the job has stopped at a checkpoint") from None
         if error is None or isinstance(error, Ignore):
             self.check_ending()
+        if isinstance(error, Retry) and self.is_resumable:
+            self._waits_for_room = isinstance(error.exc or error.__context__, BacklogFullError)
 
     def on_end(self) -> None:
         """Ignore further checkpoints, which a thread or a coroutine that outlives the job may make."""
@@ -375,6 +398,13 @@ class JobCheckpointer(Checkpointer, RunHooks):
 
     def on_settle(self, outcome: Outcome) -> None:
         """Make sure that Redis has the latest checkpoint of a job that may run again."""
+        if (
+            self._waits_for_room
+            and isinstance(outcome, Finished)
+            and self._delivery.cancel_state is CancelState.SUCCESSOR_PUBLISHED
+        ):
+            # An import does this hundreds of times, which the statistics must not show as a storm of retries.
+            self._delivery.slot.state.stats_entry = encode_stats_entry("yielded", self._task_name)
         may_run_again = isinstance(outcome, (Requeued, Failed, Aborted))
         if may_run_again and (self._state, self.progress) != self._saved:
             self._delivery.slot.call_with_retry(lambda store: self._write(store, None))

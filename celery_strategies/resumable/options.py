@@ -7,8 +7,9 @@ from collections.abc import Iterator
 
 from celery import Celery, Task
 
-from celery_strategies.errors import invalid_setting
+from celery_strategies.errors import BacklogFullError, invalid_setting
 from celery_strategies.execution.coroutines import has_async_function
+from celery_strategies.publishing.limits import has_lock
 from celery_strategies.settings import Settings, validate_time_slice
 from celery_strategies.utils import is_number, to_seconds
 
@@ -55,6 +56,13 @@ def check_options(app: Celery, settings: Settings) -> Iterator[tuple[str, str]]:
         if not is_resumable(task) and getattr(task, "time_slice", None) is not None:
             message = f"the time_slice of task {task.name} has no effect without resumable=True"
             yield message, "set that, or remove time_slice"
+        is_import = is_resumable(task) and BacklogFullError in getattr(task, "autoretry_for", ())
+        if is_import and has_lock(task, settings.limits):
+            message = (
+                f"strategies_max_backlog has no effect on the jobs that task {task.name} publishes, because a retry "
+                "would lose the task's lock and start over"
+            )
+            yield message, 'replace its limit of 1 with @unique(until="end")'
         can_stop = pool in ("prefork", "gevent") or (pool == "asyncio" and has_async_function(task))
         if get_checkpoint_timeout(task) < math.inf and not can_stop:
             message = f"the checkpoint_timeout of task {task.name} has no effect: the {pool} pool cannot stop its jobs"

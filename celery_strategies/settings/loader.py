@@ -212,19 +212,8 @@ def _find_conflicts(
         lease = f"{keys.get('lease', 'strategies_lease')} ({settings.usual_lease:g})"
         yield conflict("heartbeat_interval", f"must be at most a quarter of {lease}")
 
-    keys_by_header: dict[str, str] = {}
-    header_settings = (
-        "fair_key_header",
-        "fair_weight_header",
-        "fair_concurrency_header",
-        "group_key_header",
-    )
-    # Visit defaults first, so that a duplicate is reported for a setting that the user wrote.
-    for name in sorted(header_settings, key=keys.__contains__):
-        header = getattr(settings, name)
-        if header in keys_by_header:
-            yield conflict(name, f"must differ from {keys_by_header[header]}")
-        keys_by_header[header] = keys.get(name, f"strategies_{name}")
+    for name, other in _find_duplicate_headers(settings, keys):
+        yield conflict(name, f"must differ from {other}")
 
     if settings.group_mode and settings.fair_share:
         requirement = (
@@ -240,5 +229,25 @@ def _find_conflicts(
         )
         yield "limits", ImproperlyConfigured(message)
 
-    if settings.event_fair_share and not settings.fair_share:
-        yield conflict("event_fair_share", "requires strategies_fair_share, which may be True")
+    for name in ("event_fair_share", "max_backlog"):
+        if getattr(settings, name) and not settings.fair_share:
+            yield conflict(name, "requires strategies_fair_share, which may be True")
+
+
+def _find_duplicate_headers(
+    settings: Settings, keys: Mapping[str, str]
+) -> Iterator[tuple[str, str]]:
+    """Yield the name of each setting that has the same header as another, and the key of that other one."""
+    keys_by_header: dict[str, str] = {}
+    header_settings = (
+        "fair_key_header",
+        "fair_weight_header",
+        "fair_concurrency_header",
+        "group_key_header",
+    )
+    # Visit defaults first, so that a duplicate is reported for a setting that the user wrote.
+    for name in sorted(header_settings, key=keys.__contains__):
+        header = getattr(settings, name)
+        if header in keys_by_header:
+            yield name, keys_by_header[header]
+        keys_by_header[header] = keys.get(name, f"strategies_{name}")

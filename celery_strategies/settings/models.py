@@ -219,6 +219,7 @@ class Settings:
         fair_concurrency_header: Header that holds the tenant's concurrency limit.
         event_fair_share: The tenant resolver for events, called with topic and payload.
         limits: Limits of tasks, tenants and queues.
+        max_backlog: How many jobs one tenant may have waiting in a queue, for all queues or by queue name.
         group_mode: "fifo" to run the jobs of each group sequentially.
         group_key: The group resolver.
         group_key_header: Header that holds the group.
@@ -252,6 +253,7 @@ class Settings:
     fair_concurrency_header: str = "fair_concurrency"
     event_fair_share: Callable[[str, Any], object] | None = None
     limits: LimitSettings = field(default_factory=LimitSettings)
+    max_backlog: int | Mapping[str, int] | None = None
     group_mode: Literal["fifo"] | None = None
     group_key: Callable[[Any], object] | None = None
     group_key_header: str = "group_key"
@@ -286,6 +288,12 @@ class Settings:
         """Raise ImproperlyConfigured if a setting needs a cluster."""
         if self.partition is not None:
             raise invalid_setting("strategies_partition", self.partition, NEEDS_CLUSTER)
+
+    def get_max_backlog(self, queue: str) -> int | None:
+        """Return how many jobs one tenant may have waiting in a queue, or None if there is no limit."""
+        if isinstance(self.max_backlog, Mapping):
+            return self.max_backlog.get(queue)
+        return self.max_backlog
 
     def get_priority_levels(self, queue: Queue | str) -> int | None:
         """Return the number of priority levels of a queue.

@@ -225,7 +225,7 @@ def _validate_check_names(setting: str, value: object) -> tuple[str, ...]:
 
 
 def _validate_integer_per_queue(
-    setting: str, value: Any, minimum: int, maximum: int
+    setting: str, value: Any, minimum: int, maximum: float
 ) -> dict[str, int]:
     """Require a dict, or a list of pairs, that maps queue names to bounded integers."""
     try:
@@ -239,11 +239,13 @@ def _validate_integer_per_queue(
     return validated
 
 
-def _validate_priority_levels(setting: str, value: object) -> int | dict[str, int]:
-    """Require one number of levels for all queues, or a number per queue."""
+def _validate_count_for_queues(
+    setting: str, value: object, maximum: float = math.inf
+) -> int | dict[str, int]:
+    """Require one positive integer for all queues, or a dict with one per queue."""
     if isinstance(value, Mapping):
-        return _validate_integer_per_queue(setting, value, 1, MAX_PRIORITY_LEVELS)
-    return _validate_integer(setting, value, 1, MAX_PRIORITY_LEVELS)
+        return _validate_integer_per_queue(setting, value, 1, maximum)
+    return _validate_integer(setting, value, 1, maximum)
 
 
 def _validate_header_name(setting: str, value: object) -> str:
@@ -336,7 +338,7 @@ def _reject_unknown_keys(setting: str, keys: Iterable[object], allowed: Sequence
 VALIDATORS: dict[str, Validator] = {
     "strategy": _validate_strategy,
     "ranks": partial(_validate_integer_per_queue, minimum=-(10**15), maximum=10**15),
-    "priority_levels": _validate_priority_levels,
+    "priority_levels": partial(_validate_count_for_queues, maximum=MAX_PRIORITY_LEVELS),
     "default_priority": partial(_validate_integer, minimum=0, maximum=MAX_PRIORITY_LEVELS - 1),
     "priority_across_queues": _validate_boolean,
     "pool": partial(_validate_choice, choices=tuple(POOLS)),
@@ -360,6 +362,7 @@ VALIDATORS: dict[str, Validator] = {
     "fair_concurrency_header": _validate_header_name,
     "event_fair_share": _resolve_callable,
     "limits": _parse_limits,
+    "max_backlog": _validate_count_for_queues,
     "group_mode": partial(_validate_choice, choices=("fifo",)),
     "group_key": _resolve_callable,
     "group_key_header": _validate_header_name,

@@ -125,6 +125,7 @@ class Stats(Figures):
         backoff: Attempts that raised ``Backoff``, and were put back.
         merged: Calls of unique or debounced tasks that got no job of their own. These are not attempts.
         yielded: How often jobs gave up their slot at a checkpoint, to resume later. These are not attempts.
+            They include the retries of resumable jobs after a ``BacklogFullError``.
         run_times: The attempts of a worker that has died are not measured.
     """
 

@@ -15,6 +15,7 @@ from celery import Celery, Task, bootsteps
 from celery.result import AsyncResult
 
 from celery_strategies.errors import invalid_setting
+from celery_strategies.publishing.backlog_limit import admit_whole
 from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.tenant import call_resolver, mark_unresolved
 from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict
@@ -112,18 +113,22 @@ class EventBus:
             One result per handler. If no handler matches, the event is discarded.
 
         Raises:
+            BacklogFullError: A handler's job does not fit into ``strategies_max_backlog``. No handler gets the event.
             FairShareError: The tenant is invalid and ``strategies_strict`` is enabled.
             kombu.exceptions.OperationalError: Redis is unreachable.
         """
         headers = self._build_tenant_header(topic, payload)
         headers.update(options.pop("headers", None) or {})
-        return [
-            self.app.signature(task_name, (topic, payload)).apply_async(
-                queue=subscription.queue, headers=headers, **options
-            )
+        signatures = [
+            self.app.signature(task_name, (topic, payload), queue=subscription.queue)
             for task_name, subscription in self._sync_subscriptions().items()
             if any(matches_topic(pattern, topic) for pattern in subscription.patterns)
         ]
+        with admit_whole(self.app, signatures, options={**options, "headers": headers}):
+            return [
+                signature.apply_async(queue=signature.options["queue"], headers=headers, **options)
+                for signature in signatures
+            ]
 
     def declare(self) -> None:
         """Save the subscriptions of this process's handlers in Redis, replacing older versions.

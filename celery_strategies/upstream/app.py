@@ -211,6 +211,27 @@ def override_put(
         yield
 
 
+def flush_batch(producer: Any) -> None:
+    """Send the messages that an open ``Producer.batch()`` holds, if any. Kombu has batches from version 5.7 on."""
+    if batch := getattr(getattr(producer, "_batch_local", None), "current", None):
+        batch.flush()
+
+
+def keep_connection_after(producer: Any, error_class: type[Exception]) -> None:
+    """Let a producer keep its connection if an error of some class leaves ``app.producer_or_acquire()``.
+
+    Kombu takes every error for a broken connection, so the next publish would have to connect again.
+    """
+
+    def exit_producer(kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, error_class):
+            kind = error = traceback = None
+        type(producer).__exit__(producer, kind, error, traceback)
+
+    # Unlike a ``with`` statement, Celery looks this method up on the instance.
+    vars(producer)["__exit__"] = exit_producer
+
+
 def get_envelope(message: Any) -> dict[str, Any]:
     """Return the decoded envelope of a message that one of Kombu's virtual transports has received, or an empty one."""
     return getattr(message, "_raw", {})

@@ -25,7 +25,8 @@ Overridden on single objects, which other apps do not see:
 * the Kombu connections over which a worker publishes, and the redis-py clients, pools and connections for its results
   and publishes (``broker/idle_connections.py``, ``broker/refusals.py``, ``broker/large_writes.py``);
 * a stock worker's request (``worker/recorder.py``) and channel (``worker/selection.py``);
-* a producer and its channel, during one publish, ``queue_declare`` or ``queue_delete`` (``upstream/app.py``).
+* a producer and its channel, during one publish, ``queue_declare`` or ``queue_delete``, and a producer on which
+  ``strategies_max_backlog`` has refused a call (``upstream/app.py``).
 
 A forked child also resets inherited state (:func:`reset_after_fork`). The mocks in ``testing/`` last for one test.
 """
@@ -99,6 +100,17 @@ PATCHES = {
         Patch("celery.canvas:_chord", "apply", "publishing.eager:wrap_canvas_apply"),
         # The sender sees a chord's members one by one, and so cannot tell whether they have the same tenant.
         Patch("celery.canvas:_chord", "run", "publishing.chords:wrap_chord_run"),
+        # Nor can it refuse a group or a chord as a whole, or tell an errback from new work. Without
+        # strategies_max_backlog, these three only call the original.
+        Patch(
+            "celery.canvas:group", "apply_async", "publishing.backlog_limit:wrap_group_apply_async"
+        ),
+        Patch("celery.canvas:_chord", "run", "publishing.backlog_limit:wrap_chord_run"),
+        Patch(
+            "celery.backends.base:Backend",
+            "_call_task_errbacks",
+            "publishing.backlog_limit:wrap_call_errbacks",
+        ),
         # Also deletes the jobs that workers have moved out of Kombu's lists. All of Celery's ways to purge call it.
         Patch(
             "kombu.transport.virtual.base:Channel",

@@ -16,6 +16,7 @@ from celery.worker import WorkController
 
 from celery_strategies.errors import ImproperlyConfigured, describe_missing_extra, invalid_setting
 from celery_strategies.features import get_features, get_queue_ranks
+from celery_strategies.publishing.backlog_limit import add_runs_to_stock_worker
 from celery_strategies.publishing.parents import add_scopes_to_stock_worker
 from celery_strategies.publishing.tenant import get_header_specs
 from celery_strategies.settings import POOLS, Settings, load_settings
@@ -81,6 +82,8 @@ def _configure_stock_worker(worker: WorkController, settings: Settings) -> None:
         worker.app.steps["consumer"].add(PriorityLevelsStep)
     if get_header_specs(settings):
         add_scopes_to_stock_worker()
+    if settings.max_backlog:
+        add_runs_to_stock_worker()
     if settings.fair_share:
         signals.task_received.connect(Recorder(worker.app, settings).watch, weak=False)
     for feature in get_features():

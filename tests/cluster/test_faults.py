@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import signal
 import threading
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from itertools import count, cycle, islice
+from types import SimpleNamespace
 
 import pytest
 from celery import VERSION, chord
@@ -21,6 +23,7 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from celery_strategies.broker.connection import ConnectFailed, RefusedError
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
+from celery_strategies.cluster import clients
 from celery_strategies.partitions import open_partitions
 from tests.broker.fleet import build_message, get_name
 from tests.cluster.project import add_tasks
@@ -171,6 +174,19 @@ def test_while_a_primary_is_down_its_spread_queue_and_the_other_partitions_work(
     wait_until(lambda: log.read()[-30:] == names, "all jobs have run")
     with pytest.raises(OperationalError, match="does not answer"):
         send("lost", "reports")
+
+
+def test_the_backlog_limit_does_not_wait_for_a_partition_that_is_down(
+    start_cluster, app, map_queues, send, monkeypatch
+):
+    cluster = start_cluster(replicas=False)
+    app.conf.update(strategies_fair_share=True, strategies_max_backlog=5)
+    map_queues(jobs=["a", "b"])
+    send("before", tenant="acme")
+    cluster.get_primary("a").stop(signal.SIGKILL)
+    no_sleep = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: pytest.fail("has waited"))
+    monkeypatch.setattr(clients, "time", no_sleep)
+    send("a b c", tenant="acme")
 
 
 def test_producers_and_remote_control_survive_the_removal_of_the_only_seed(

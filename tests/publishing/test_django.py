@@ -71,6 +71,30 @@ asyncio.run(AsyncClient().get("/fan-out", headers={"X-Customer": "cord"}))
     ]
 
 
+@pytest.mark.skipif(celery.VERSION < (5, 4), reason="delay_on_commit came with Celery 5.4")
+def test_delay_on_commit_is_refused_after_the_commit_and_skips_the_later_callbacks(
+    broker: Broker,
+) -> None:
+    order = """
+from django.db import connection, transaction
+from celery_strategies import BacklogFullError, tenant
+from tests.publishing.django_project import report
+
+connection.cursor().execute("CREATE TABLE orders (number)")
+try:
+    with tenant("acme"), transaction.atomic():
+        connection.cursor().execute("INSERT INTO orders VALUES (1)")
+        report.delay_on_commit(1)
+        report.delay_on_commit(2)
+        transaction.on_commit(lambda: print("later callback"))
+except BacklogFullError:
+    print(connection.cursor().execute("SELECT * FROM orders").fetchall())
+"""
+    result = run_django(order, CELERY_BROKER_URL=broker.url, CELERY_STRATEGIES_MAX_BACKLOG=1)
+    assert result.stdout == "[(1,)]\n", result.stderr
+    assert [message.args for message in broker.get_messages()] == [[1]]
+
+
 def test_pooled_database_connections_are_closed_before_forking() -> None:
     # Otherwise the child processes would share them and receive each other's query results.
     start = """

@@ -98,6 +98,11 @@ def test_valid_values_are_normalized(name: str, value: Any, expected: Any) -> No
         ("fair_key_header", "group", "must be the name of a header that Celery does not use"),
         ("fair_key_header", "", "must be the name of a header that Celery does not use"),
         ("group_mode", "round_robin", "must be one of fifo"),
+        ("max_backlog", 0, "must be an integer of at least 1"),
+        ("max_backlog", "1000", "must be an integer of at least 1"),
+        ("max_backlog", True, "must be an integer of at least 1"),
+        ("max_backlog", 1000, "requires strategies_fair_share"),
+        ("max_backlog", {"imports": 1000}, "requires strategies_fair_share"),
         ("limits", 5, "must be a dict such as"),
     ],
 )

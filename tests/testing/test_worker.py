@@ -17,6 +17,7 @@ from celery.worker import state
 from kombu import Queue
 
 from celery_strategies import (
+    BacklogFullError,
     Backoff,
     StrategiesError,
     checkpoint,
@@ -424,3 +425,26 @@ def test_invalid_arguments_are_refused(worker):
         worker.run(seconds=-1)
     with pytest.raises(ValueError, match="slots = 0"):
         worker.start(slots=0)
+
+
+def test_a_test_can_show_the_backlog_limit(app, worker, define):
+    app.conf.strategies_max_backlog = 2
+    work = define()
+
+    @app.task(
+        shared=False,
+        resumable=True,
+        autoretry_for=[BacklogFullError],
+        max_retries=None,
+        default_retry_delay=1,
+    )
+    def start_import(customer):
+        for number in checkpointed(range(7)):
+            work.delay(customer, number)
+
+    start_import.delay("acme")
+    work.delay("acme", -1)
+    with pytest.raises(BacklogFullError):
+        work.delay("acme")
+    jobs = worker.run(10)
+    assert [job.args[1] for job in jobs if job.task == "work"] == list(range(-1, 7))

@@ -9,7 +9,7 @@ import json
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from celery_strategies.broker import constants
@@ -497,6 +497,20 @@ def get_position(store: Store, subqueue: JobList, reference: bytes) -> tuple[Job
 def get_tenant_range(tenant: str | None, kind: str) -> bytes:
     """Return what some members of a queue's ``by_tenant`` begin with, as ``tenant_index`` in ``_ids.lua`` does."""
     return f"{tenant or ''}\0{kind}\0".encode(errors="replace")
+
+
+def sample_scheduled(store: Store, queue: str) -> Counter[str]:
+    """Return roughly how many scheduled jobs each tenant has in a queue, by up to ``SAMPLE_SIZE`` reads."""
+    key = store.keys.by_tenant(queue)
+    length = store.connection.execute("ZCARD", key)
+    step = max(1, math.ceil(length / SAMPLE_SIZE))
+    commands = [("ZRANGE", key, rank, rank) for rank in range(0, length, step)]
+    counts = Counter[str]()
+    for member in chain.from_iterable(execute_batched(store, commands)):
+        tenant, kind, _ = member.decode(errors="replace").split("\0", 2)
+        if kind == RecordState.SCHEDULED.value and tenant not in ("", constants.ID_SEPARATOR):
+            counts[tenant] += step
+    return counts
 
 
 def scan_tenants(store: Store, queue: str) -> Iterator[list[str | None]]:

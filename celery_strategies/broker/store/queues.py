@@ -10,6 +10,7 @@ from functools import lru_cache
 from itertools import chain
 
 from celery_strategies.broker.connection import Argument, Command, ResponseError
+from celery_strategies.broker.constants import MAX_COUNTED_MESSAGES
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
@@ -89,7 +90,9 @@ class QueueOperations(BaseStore):
     ) -> Backlog:
         """Count a backlog in one round trip. *header* names tenants, unless the queue's workers have declared one."""
         digits = "".join(map(str, priorities))
-        *counts, _ = self.run_script("count_backlog", tenant, header, queue, digits)
+        *counts, _ = self.run_script(
+            "count_backlog", tenant, header, MAX_COUNTED_MESSAGES, queue, digits
+        )
         return Backlog(*counts)
 
     def count_unfinished(self, queues: Iterable[QueueSpec], tenant: str, header: str) -> int | None:
@@ -99,7 +102,7 @@ class QueueOperations(BaseStore):
         """
         arguments = encode_queues(tuple(queues))
         queued, scheduled, unread, running = self.run_script(
-            "count_backlog", tenant, header, *arguments
+            "count_backlog", tenant, header, MAX_COUNTED_MESSAGES, *arguments
         )
         return None if unread else queued + scheduled + running
 

@@ -1,6 +1,6 @@
 -- Count the jobs that wait in some queues, or those of one tenant. The time does not depend on their number.
--- ARGV: prefix, tenant (optional), the header that names a tenant if a queue's options do not, then for each queue:
---   name, priorities of Kombu's lists (digits)
+-- ARGV: prefix, tenant (optional), the header that names a tenant if a queue's options do not, how many of each
+--   queue's new messages to read for their tenant, then for each queue: name, priorities of Kombu's lists (digits)
 -- Returns: {queued jobs, scheduled jobs, messages in Kombu's lists that were not read and may be of any tenant, the
 --   tenant's running jobs in all queues}
 -- Safe to repeat: it changes nothing.
@@ -12,8 +12,7 @@ local subqueues = require_lazily('subqueues')
 
 local tenant = ARGV[2]
 local default_header = ARGV[3]
--- For each queue. Workers classify new messages by tenant within moments, so more are rarely left.
-local MAX_READ = 1000
+local max_read = tonumber(ARGV[4])
 local READ_SIZE = 32
 
 local queued = 0
@@ -38,7 +37,7 @@ local function count_unclassified(queue, priorities)
     local length = commands.call_list('LLEN', list) or 0
     unread = unread + length
     for first = 0, length - 1, READ_SIZE do
-      if read >= MAX_READ or not budget.has_remaining() then
+      if read >= max_read or not budget.has_remaining() then
         break
       end
       for _, message in ipairs(redis.call('LRANGE', list, first, first + READ_SIZE - 1)) do
@@ -62,7 +61,7 @@ local function count_classified(queue)
   scheduled = scheduled + call('ZLEXCOUNT', keys.by_tenant(queue), '[' .. prefix, '(' .. prefix .. '\255')
 end
 
-for i = 4, #ARGV, 2 do
+for i = 5, #ARGV, 2 do
   if tenant == '' then
     count_all(ARGV[i], ARGV[i + 1])
   else

@@ -1,0 +1,351 @@
+"""At ``strategies_max_backlog``, a job is refused only if it floods or can resume. Accepted work is never cut."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from celery import chain, chord, group
+
+from celery_strategies import (
+    BacklogFullError,
+    checkpoint,
+    checkpointed,
+    last_checkpoint,
+    limit,
+    unique,
+)
+from celery_strategies.admin.checks.doctor import run_checks
+from celery_strategies.publishing import backlog_limit
+from tests.backlog_limit.project import AS_RETRY, FEEDS
+from tests.support.waiting import wait_until
+
+PROJECT = "tests.backlog_limit.project"
+
+
+@pytest.fixture
+def row(app):
+    return app.tasks["row"]
+
+
+@pytest.fixture
+def run_import(clock, make_worker, count, log):
+    """Run an import and its rows in turns. Return the rows that have run, and the longest backlog of ``acme``."""
+
+    def run(seconds=12):
+        feeder, reader = make_worker("jobs"), make_worker("rows")
+        peak = 0
+        for _ in range(seconds):
+            feeder.drain()
+            peak = max(peak, count("rows", "acme"))
+            reader.drain()
+            clock.advance(1)
+        return log.read(), peak
+
+    return run
+
+
+def numbers(count):
+    return list(map(str, range(count)))
+
+
+# A job's own calls
+
+
+@pytest.mark.parametrize(
+    ("task", "size", "expected"),
+    [
+        ("publish", 100, "published 100"),
+        ("publish", 101, "refused after 100"),
+        ("async publish", 99, "published 99"),
+        ("async publish", 100, "refused after 99"),
+        ("resumable publish", 1, "refused after 0"),
+    ],
+)
+def test_a_job_is_refused_if_it_is_a_fan_out_or_resumable(
+    app, fill, make_worker, log, task, size, expected
+):
+    fill("acme")
+    app.tasks[task].delay("acme", size)
+    make_worker().drain()
+    assert log.read() == [expected]
+
+
+def test_a_fan_out_fills_the_backlog_up_to_the_limit(app, make_worker, log):
+    app.conf.strategies_max_backlog = 250
+    app.tasks["publish"].delay("acme", 500)
+    make_worker().drain()
+    assert log.read() == ["refused after 250"]
+
+
+def test_each_run_is_counted_anew(app, make_worker, log):
+    for _ in range(3):
+        app.tasks["publish"].delay("acme", 60)
+    make_worker().drain()
+    assert log.read() == ["published 60"] * 3
+
+
+@pytest.mark.parametrize(("size", "published"), [(100, 100), (101, 0)])
+def test_a_group_makes_a_job_a_fan_out_by_its_size(app, row, make_worker, count, size, published):
+    @app.task(name="spread", ignore_result=False, shared=False)
+    def spread(account):
+        return group(row.s(account) for _ in range(size)).delay().id
+
+    job = spread.delay("acme")
+    make_worker().drain()
+    assert count("rows") == published
+    assert isinstance(job.result, str if published else BacklogFullError)
+
+
+@pytest.mark.parametrize("resumable", [False, True])
+@pytest.mark.parametrize("as_group", [False, True])
+def test_a_tenant_at_its_limit_does_not_stop_a_job_that_serves_all_tenants(
+    app, row, fill, make_worker, count, resumable, as_group
+):
+    accounts = ["acme", *numbers(150), "bolt", "cord"]
+
+    @app.task(name="nightly", shared=False, resumable=resumable)
+    def nightly():
+        if as_group:
+            group(map(row.s, accounts)).delay()
+        for index in checkpointed(range(0 if as_group else len(accounts))):
+            row.delay(accounts[index])
+
+    fill("acme"), fill("bolt")
+    nightly.delay()
+    make_worker().drain()
+    assert count("rows") == 6 + len(accounts)
+
+
+def test_the_calls_of_an_ordinary_job_cost_no_count(app, make_worker, log, monkeypatch):
+    app.tasks["publish"].delay("acme", 50)
+    counts = []
+    monkeypatch.setattr(
+        backlog_limit, "run_script", lambda *arguments, **_: counts.append(arguments)
+    )
+    make_worker().drain()
+    assert log.read() == ["published 50"]
+    assert counts == []
+
+
+def test_a_handler_of_a_refused_fan_out_can_publish(app, row, make_worker, count):
+    @app.task(name="flood", shared=False, on_failure=lambda *_: row.delay("acme"))
+    def flood(account):
+        while True:
+            row.delay(account)
+
+    flood.delay("acme")
+    make_worker().drain()
+    assert count("rows") == 101
+
+
+# Imports
+
+
+def test_an_import_runs_each_row_once_within_the_limit(app, run_import):
+    app.tasks["import"].delay("acme", 20)
+    assert run_import() == (numbers(20), 3)
+
+
+def test_an_import_that_publishes_two_jobs_for_a_row_repeats_neither(app, row, run_import):
+    @app.task(name="pairs", shared=False, **FEEDS)
+    def publish_pairs(account):
+        for number in checkpointed(range(10)):
+            row.delay(account, 2 * number)
+            row.delay(account, 2 * number + 1)
+
+    publish_pairs.delay("acme")
+    assert run_import() == (numbers(20), 4)
+
+
+def test_an_import_with_its_own_checkpoints_repeats_no_row(app, row, run_import):
+    @app.task(name="pages", shared=False, **FEEDS)
+    def publish_pages(account):
+        for start in range(last_checkpoint() or 0, 20, 2):
+            checkpoint(start)
+            row.delay(account, start)
+            row.delay(account, start + 1)
+
+    publish_pages.delay("acme")
+    assert run_import() == (numbers(20), 4)
+
+
+def test_a_job_that_follows_the_loop_does_not_make_the_import_start_over(app, row, run_import):
+    app.conf.strategies_max_backlog = 120
+
+    @app.task(name="and report", shared=False, **FEEDS)
+    def import_and_report(account):
+        for number in checkpointed(range(240)):
+            row.delay(account, number)
+        row.delay(account, "report")
+
+    import_and_report.delay("acme")
+    assert run_import(5) == ([*numbers(240), "report"], 121)
+
+
+def test_an_import_without_a_tenant_of_its_own_exceeds_the_limit_only_once(app, row, run_import):
+    @app.task(name="anonymous", shared=False, **FEEDS)
+    def start_import():
+        for number in checkpointed(range(130)):
+            row.delay("acme", number)
+
+    start_import.delay()
+    assert run_import(5) == (numbers(112), 100)
+
+
+@pytest.mark.parametrize(
+    ("guard", "peak", "warnings"),
+    [(unique(until="end"), 3, 0), (limit(to=2), 3, 0), (limit(to=1, per_tenant=True), 120, 1)],
+    ids=["unique", "limit", "lock"],
+)
+def test_an_import_is_not_refused_if_its_retry_would_lose_a_lock(
+    app, row, run_import, guard, peak, warnings
+):
+    @app.task(name="guarded", shared=False, **FEEDS)
+    @guard
+    def start_import(account):
+        for number in checkpointed(range(120 if warnings else 20)):
+            row.delay(account, number)
+
+    start_import.delay("acme")
+    assert run_import(8) == (numbers(120 if warnings else 20), peak)
+    assert (
+        sum("would lose the task's lock" in finding.message for finding in run_checks(app))
+        == warnings
+    )
+
+
+def test_an_import_that_waits_for_room_is_no_storm_of_retries(app, run_import, command):
+    app.tasks["import"].delay("acme", 500)
+    run_import()
+    assert [finding.message for finding in run_checks(app) if finding.check == "retries"] == []
+    assert "yields" in command("tasks")
+
+
+# Accepted work
+
+
+def build_workflows(app, rows):
+    """Return workflows, and what they log. Their first jobs publish so many *rows* before they go on."""
+
+    def step(name, then=None, rows=0):
+        return app.tasks["step"].si("acme", name, then, rows=rows)
+
+    def wide(name):
+        return group([step(name)] * 110)
+
+    workflows = [
+        step("first", rows=rows) | step("second") | wide("member") | step("body"),
+        chord([step("header", rows=rows)], wide("wide body")),
+        step("linked", rows=rows).set(
+            link=[step("callback"), chain(step("chained"), step("chained"))]
+        ),
+        step("failing", "fail", rows).on_error(step("errback")).on_error(app.tasks["alert"].s()),
+        step("retried", "retry", rows),
+        step("replaced", step("replacement"), rows),
+        step("replaced", wide("wide replacement"), rows),
+    ]
+    names = [
+        "first",
+        "second",
+        "body",
+        "header",
+        "linked",
+        "callback",
+        "failing",
+        "errback",
+        "alerted",
+        "replacement",
+    ]
+    names += ["chained", "retried", "replaced"] * 2 + [
+        "member",
+        "wide body",
+        "wide replacement",
+    ] * 110
+    return workflows, sorted(names)
+
+
+@pytest.fixture
+def publish_workflows(app, fill):
+    """Publish the workflows, and then more jobs of their tenant than the limit allows. Return the expected log."""
+
+    def publish(rows):
+        app.conf.strategies_max_backlog = 10
+        workflows, expected = build_workflows(app, rows)
+        for workflow in workflows:
+            workflow.delay()
+        fill("acme", queue="jobs", countdown=3600, most=10, **AS_RETRY)
+        return expected
+
+    return publish
+
+
+@pytest.mark.parametrize("rows", [0, 100])
+def test_workflows_end_while_their_tenant_is_at_its_limit(
+    publish_workflows, make_worker, log, rows
+):
+    expected = publish_workflows(rows)
+    make_worker().drain()
+    assert sorted(log.read()) == expected
+
+
+@pytest.mark.slow
+def test_a_chord_ends_with_a_backend_that_polls(app, tmp_path, clock, fill, make_worker, log):
+    app.conf.result_backend = f"file://{tmp_path}"
+    step = app.tasks["step"]
+    chord([step.si("acme", "header")], group([step.si("acme", "body")] * 110)).delay()
+    fill("acme", queue="jobs", countdown=3600)
+    make_worker().run_for(clock, 3)
+    assert log.read() == ["header", *["body"] * 110]
+
+
+# Real workers
+
+WORKERS = {
+    **{
+        pool: {"pool": pool}
+        for pool in ("prefork", "threads", "solo", "asyncio", "gevent", "eventlet")
+    },
+    "stock prefork": {"stock": True},
+    "stock threads": {"stock": True, "pool": "threads"},
+}
+
+
+@pytest.mark.parametrize("options", WORKERS.values(), ids=WORKERS)
+def test_each_kind_of_worker_ends_workflows_and_refuses_a_fan_out(
+    app, publish_workflows, start_worker, fill, log, options
+):
+    expected = [*publish_workflows(100), "published 100", "refused after 100"]
+    for size in (100, 101):
+        fill(f"shop {size}")
+        app.tasks["publish"].delay(f"shop {size}", size)
+    start_worker(project=PROJECT, slots=2, **options)
+    assert sorted(log.wait(len(expected), timeout=60)) == sorted(expected)
+
+
+def test_a_coroutine_in_the_asyncio_pool_is_refused_as_a_fan_out(app, start_worker, fill, log):
+    fill("acme")
+    for size in (99, 100):
+        app.tasks["async publish"].delay("acme", size)
+    start_worker(project=PROJECT, pool="asyncio", slots=2)
+    assert sorted(log.wait(2)) == ["published 99", "refused after 99"]
+
+
+def test_the_main_process_publishes_errbacks_at_the_limit(app, redis, start_worker, log, stock):
+    step = app.tasks["step"]
+    errbacks = [step.si("acme", "errback"), app.tasks["alert"].s()]
+    step.apply_async(["acme", "job", "hang"], time_limit=1, link_error=errbacks)
+    # A stock worker would take scheduled jobs out of Redis. It leaves those of a priority that it does not read.
+    waiting = json.dumps({"headers": {"fair_key": "acme"}})
+    redis.client.lpush("jobs\x06\x168", *[waiting] * 3)
+    start_worker(project=PROJECT, stock=stock)
+    wait_until(lambda: {"errback", "alerted"} <= set(log.read()), "both errbacks have run")
+
+
+def test_a_stock_worker_does_not_refuse_an_import_that_it_could_not_resume(
+    app, start_worker, count
+):
+    job = app.tasks["import"].apply_async(["acme", 150], ignore_result=False)
+    start_worker(project=PROJECT, stock=True, pool="solo")
+    job.get(30)
+    assert count("rows") == 150
