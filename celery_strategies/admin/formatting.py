@@ -9,6 +9,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
+from celery import Celery
+
 from celery_strategies.admin.models import CancelResult, Job, OperationResult
 from celery_strategies.admin.snapshot import Snapshot, Wait, get_percent
 from celery_strategies.broker.models import INDEFINITELY, LimitId
@@ -247,6 +249,15 @@ def format_command(hint: str, app_option: str | None) -> str:
     if not app_option:
         return hint
     return hint.replace("celery strategies ", f"celery -A {shlex.quote(app_option)} strategies ", 1)
+
+
+def spell_setting(app: Celery, setting: str) -> str:
+    """Return the name of a setting in the style of an app's configuration. Celery refuses a mix of styles."""
+    if namespace := getattr(app, "namespace", None):
+        return f"{namespace.rstrip('_')}_{setting}".upper()
+    if "CELERY_ROUTES" in list(app.conf):
+        return f"CELERY_{setting.removeprefix('task_')}".upper()
+    return setting if app.loader.conf else f"app.conf.{setting}"
 
 
 def parse_duration(text: str) -> float:

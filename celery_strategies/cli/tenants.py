@@ -21,7 +21,7 @@ from celery_strategies.admin.formatting import (
 )
 from celery_strategies.admin.internal import UsageByTenant, normalize_tenant
 from celery_strategies.admin.snapshot import TenantState
-from celery_strategies.admin.tenants import TenantRow, build_rows
+from celery_strategies.admin.tenants import TenantRow, build_rows, find_full_backlogs
 from celery_strategies.cli.options import (
     Duration,
     format_example,
@@ -65,8 +65,9 @@ def tenants(
     snapshot = client.get_snapshot(period, tenant=tenant)
     queues = snapshot.select_tenant_queues(queue)
     usage = UsageByTenant.add_up(queue_snapshot.usage for queue_snapshot in queues)
-    rows = [row for row in build_rows(queues, usage) if tenant in (None, row.name)]
-    rows.sort(key=lambda row: (not _format_by_queue(row, _format_pause), -row.count("backlog")))
+    rows = build_rows(queues, usage, find_full_backlogs(client.app, client.store, snapshot))
+    rows = [row for row in rows if tenant in (None, row.name)]
+    rows.sort(key=lambda row: (not _format_notes(row), -row.count("backlog")))
     for queue_snapshot in queues:
         if queue_snapshot.unlisted and not tenant:
             note = f"The others have {format_count(queue_snapshot.unlisted)}. To see one, use --tenant."
@@ -132,8 +133,15 @@ def _format_jobs(row: TenantRow) -> tuple[Cell, ...]:
         Seconds.from_wait(row.wait),
         _format_by_queue(row, lambda tenant: f"{tenant.weight:g}"),
         _format_by_queue(row, _format_limits),
-        _format_by_queue(row, _format_pause),
+        _format_notes(row),
     )
+
+
+def _format_notes(row: TenantRow) -> str | None:
+    """Return what keeps a tenant's jobs from starting, and its new jobs from being published."""
+    queues = ", ".join(row.full_backlogs)
+    full = queues and f"backlog full in {queues}"
+    return "; ".join(filter(None, (_format_by_queue(row, _format_pause), full))) or None
 
 
 def _format_limits(tenant: TenantState) -> str | None:

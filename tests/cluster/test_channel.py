@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celery_strategies import Client, setup
+from celery_strategies import BacklogFullError, Client, setup
 
 
 @pytest.mark.parametrize("is_full", [False, True])
@@ -61,3 +61,20 @@ def test_deletion_and_the_removal_of_all_data_reach_all_partitions(
     assert Client(app).get_backlog("jobs").total == 0
     command("remove-data --force")
     assert not [key for node in cluster.get_primaries() for key in node.client.keys("*strategies*")]
+
+
+@pytest.mark.parametrize("partitions", ["a", ["a", "b"]])
+def test_the_backlog_limit_counts_all_partitions(
+    app, cluster, map_queues, send, make_worker, command, partitions
+):
+    setup(app)
+    app.conf.strategies_max_backlog = 30
+    map_queues(jobs=partitions)
+    send("job " * 20, tenant="acme")
+    make_worker(strategies_partition="a").run_sidecar()
+    send("job " * 10, tenant="acme")
+    with pytest.raises(BacklogFullError) as caught:
+        send("job", tenant="acme")
+    assert caught.value.count == 30
+    send("job", tenant="bolt")
+    assert command("tenants").count("backlog full in jobs") == 1

@@ -59,6 +59,17 @@ def test_the_pages_of_tenants_say_who_is_crowding_now(crowd, client):
     assert "acme holds" not in client.read("tenant?name=bolt")
 
 
+def test_the_pages_of_tenants_mark_a_full_backlog(app, client, send, make_worker):
+    app.conf.update(strategies_fair_share=True, strategies_max_backlog=3)
+    send("a b c", tenant="acme", countdown=3600)
+    send("a b", tenant="bolt", countdown=3600)
+    make_worker().drain()
+    text = client.read("tenants")
+    assert (text.count("backlog full"), "acme backlog full in jobs" in text) == (1, True)
+    assert "jobs backlog full" in client.read("tenant?name=acme")
+    assert "backlog full" not in client.read("tenant?name=bolt")
+
+
 def test_no_limit_offers_to_resume_one_queue_during_a_pause_in_all(crowd, client, command):
     command("set-limit --queue jobs --tenant acme --to 2")
     command("pause --tenant acme")

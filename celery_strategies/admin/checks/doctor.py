@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
+from statistics import fmean
 from typing import Any
 
 import kombu
@@ -19,15 +19,20 @@ from celery_strategies.admin.authors import add_authors
 from celery_strategies.admin.checks.versions import check_versions
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect, describe_errors
-from celery_strategies.admin.formatting import build_command, format_count, format_subjects
-from celery_strategies.admin.messages import summarize_message
+from celery_strategies.admin.formatting import (
+    build_command,
+    format_count,
+    format_subjects,
+    spell_setting,
+)
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.snapshot import Queue, Snapshot
+from celery_strategies.admin.tenants import estimate_backlogs
 from celery_strategies.broker.connection import ResponseError, is_out_of_memory
 from celery_strategies.broker.constants import NEARLY_FULL
-from celery_strategies.broker.models import QueueOptions
+from celery_strategies.broker.models import QueueOptions, RecordState
 from celery_strategies.broker.operations import diagnostics, queries
-from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
+from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.broker.operations.workers import RegisteredWorker
 from celery_strategies.broker.probe import UnsupportedServer, probe_server
 from celery_strategies.broker.queues import build_queue_options
@@ -52,13 +57,13 @@ from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_settings
 from celery_strategies.settings.models import DEFAULT_PARTITION
 
-#: How many messages of a list are read to find its largest tenant.
-SAMPLE_SIZE = 100
 #: About how many connections a worker has besides those of its slots.
 WORKER_CONNECTIONS = 9
 MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers or slots"
 #: A backlog is blamed for a nearly full server if it takes this part of the used memory.
 MIN_BACKLOG_SHARE = 0.1
+#: The suggested ``strategies_max_backlog``, as a part of the backlog that has filled Redis. Several tenants can flood.
+SUGGESTED_SHARE = 0.25
 #: About how many bytes a small job takes.
 SMALL_JOB_BYTES = 1000
 #: Seconds for which the replies of stock workers are remembered.
@@ -152,7 +157,7 @@ class Checker:
         yield from run("jobs", snapshot)
         poll = partial(self._poll, [worker.name for worker in snapshot.workers if worker.is_alive])
         if not snapshot.partitions:
-            yield from _check_workers(store, snapshot, poll, scopes)
+            yield from self._check_workers(store, snapshot, poll, scopes)
         for name, partition in snapshot.partitions.items():
             if part := partition.snapshot:
                 own = store.partitions.get(name)
@@ -167,7 +172,7 @@ class Checker:
                 )
                 # Stock workers read only the default partition. Another check reports a partition without workers.
                 if name == DEFAULT_PARTITION or partition.workers:
-                    found += _check_workers(
+                    found += self._check_workers(
                         own, part, poll if name == DEFAULT_PARTITION else dict, scopes
                     )
                 for finding in found:
@@ -184,14 +189,14 @@ class Checker:
             name: queues for name, queues in self._stock_workers.items() if name not in own_workers
         }
 
-
-def _check_workers(
-    store: PartitionStore, snapshot: Snapshot, poll: Poll, scopes: Sequence[Scope]
-) -> list[Finding]:
-    """Check the workers of one server, and the stock workers beside them."""
-    consumed = [name for name, queue in snapshot.queues.items() if queue.consumers]
-    found = run("workers", store, snapshot, poll)
-    return found + run("stock", consumed, poll) if "stock" in scopes else found
+    def _check_workers(
+        self, store: PartitionStore, snapshot: Snapshot, poll: Poll, scopes: Sequence[Scope]
+    ) -> list[Finding]:
+        """Check the memory and the workers of one server, and the stock workers beside them."""
+        consumed = [name for name, queue in snapshot.queues.items() if queue.consumers]
+        found = list(_check_full_server(self.app, self.settings, store, snapshot))
+        found += run("workers", store, snapshot, poll)
+        return found + run("stock", consumed, poll) if "stock" in scopes else found
 
 
 @register("probe")
@@ -291,8 +296,9 @@ def _stores_results_on_broker(app: Celery) -> bool:
     return "://" in str(backend) and get_address(backend) == get_address(app.conf.broker_url)
 
 
-@register("workers")
-def _check_full_server(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
+def _check_full_server(
+    app: Celery, settings: Settings, store: PartitionStore, snapshot: Snapshot
+) -> Iterator[Finding]:
     """Report a server that is nearly full, and its largest backlog if that is a cause."""
     info = store.get_server_info()
     if (share := get_memory_share(info)) < NEARLY_FULL:
@@ -301,35 +307,59 @@ def _check_full_server(store: PartitionStore, snapshot: Snapshot, _: Poll) -> It
     state = f"Redis is {100 * min(1, share):.0f} % full ({maxmemory / 10**6:,.0f} MB)"
     sizes = {name: _estimate_bytes(store, queue) for name, queue in snapshot.queues.items()}
     if sum(sizes.values()) >= MIN_BACKLOG_SHARE * min(1, share) * maxmemory:
-        yield _describe_backlog(store, snapshot.queues[max(sizes, key=sizes.__getitem__)], state)
+        queue = snapshot.queues[max(sizes, key=sizes.__getitem__)]
+        tenant, count = _find_largest_backlog(store, queue)
+        backlog = f"about {format_count(count)} of {tenant}" if tenant else format_count(count)
+        message = f"{state}, and its largest backlog is {backlog} in {queue.name}"
+        hint = build_command("jobs cancel", queue=queue.name, tenant=tenant)
+        config: tuple[str, ...] = ()
+        if tenant and not queue.options.ordered:  # The setting does not apply to groups.
+            config = _suggest_max_backlog(app, settings, queue.name, count / max(1, share))
+        yield Finding(
+            "memory", message, hint, is_error=False, config=config, jobs=_count_waiting(queue)
+        )
     elif share <= 1:  # A full server has an error of its own.
         hint = "raise maxmemory, or find the other data with `redis-cli --memkeys`. For results, lower result_expires"
         yield Finding.warning("memory", f"{state}, and little of that is waiting jobs", hint)
 
 
 def _estimate_bytes(store: PartitionStore, queue: Queue) -> int:
-    """Return roughly how much memory a queue's waiting jobs take, by the first job of each list."""
-    first_jobs = MessageReader(store, with_bodies=False).peek(queue.job_lists)
+    """Return roughly how much memory a queue's waiting jobs take, by a few jobs of each kind."""
+    reader = MessageReader(store, with_bodies=False)
+    first_jobs = reader.peek(queue.job_lists)
     queued = sum(job_list.total * max(SMALL_JOB_BYTES, job.size) for job_list, job in first_jobs)
-    return queued + queue.counts.scheduled * SMALL_JOB_BYTES
+    scheduled = next(reader.iter_set(queue.name, RecordState.SCHEDULED, None), [])
+    size = fmean(job.size for job in scheduled) if scheduled else 0
+    return queued + int(queue.counts.scheduled * max(SMALL_JOB_BYTES, size))
 
 
 def _count_waiting(queue: Queue) -> int:
     return queue.counts.backlog + queue.counts.scheduled
 
 
-def _describe_backlog(store: PartitionStore, queue: Queue, state: str) -> Finding:
-    """Return a warning that ends with the backlog of a queue's largest tenant, and says how to cancel that."""
-    tenants = _estimate_backlogs(store, queue)
-    tenant = max(tenants, key=tenants.__getitem__, default=None)
-    if tenant and tenants[tenant] >= _count_waiting(queue) - tenants.total():
-        backlog = f"about {format_count(tenants[tenant])} of {tenant}"
-    else:  # More jobs are scheduled or have no tenant.
-        tenant = None
-        backlog = format_count(_count_waiting(queue))
-    hint = build_command("jobs cancel", queue=queue.name, tenant=tenant)
-    message = f"{state}, and its largest backlog is {backlog} in {queue.name}"
-    return Finding.warning("memory", message, hint).affecting(_count_waiting(queue))
+def _find_largest_backlog(store: PartitionStore, queue: Queue) -> tuple[str | None, int]:
+    """Return a queue's largest tenant and its waiting jobs, or None and all waiting jobs if more have no tenant."""
+    tenants = estimate_backlogs(store, queue)
+    [(tenant, count)] = tenants.most_common(1) or [("", 0)]
+    if tenant and count >= _count_waiting(queue) - tenants.total():
+        return tenant, count
+    return None, _count_waiting(queue)
+
+
+def _suggest_max_backlog(
+    app: Celery, settings: Settings, queue: str, fitting: float
+) -> tuple[str, ...]:
+    """Return the lines that limit a queue's backlogs, of which one with *fitting* jobs has nearly filled Redis."""
+    number = max(1, int(fitting * SUGGESTED_SHARE))
+    number -= number % 10 ** (len(str(number)) - 1)  # 2,340 becomes 2,000.
+    if (settings.get_max_backlog(queue) or math.inf) <= number:
+        return ()
+    by_queue = settings.max_backlog
+    value = {**by_queue, queue: number} if isinstance(by_queue, Mapping) else number
+    return (
+        "# Afterwards, keep one tenant from filling Redis:",
+        f"{spell_setting(app, 'strategies_max_backlog')} = {json.dumps(value)}",
+    )
 
 
 @register("workers")
@@ -340,18 +370,6 @@ def _check_lost_jobs(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iter
         yield Finding(
             "keys", message, "set maxmemory-policy to noeviction, and publish the jobs again"
         )
-
-
-def _estimate_backlogs(store: PartitionStore, queue: Queue) -> Counter[str]:
-    """Return each tenant's backlog. The jobs that no worker has classified yet are sampled."""
-    tenants = Counter({name: tenant.backlog for name, tenant in queue.tenants.items() if name})
-    for job_list in queue.kombu_lists:
-        step = math.ceil(job_list.length / SAMPLE_SIZE)
-        for raw_message in MessageReader(store, with_bodies=False).sample(job_list, step):
-            summary = summarize_message(parse_envelope(raw_message))
-            if tenant := summary.get_tenant(queue.options.tenant_header):
-                tenants[tenant] += step
-    return tenants
 
 
 @register("workers")

@@ -13,7 +13,12 @@ from typing import NamedTuple
 
 from celery import Celery
 
-from celery_strategies.admin.formatting import format_duration, format_names, format_time
+from celery_strategies.admin.formatting import (
+    format_duration,
+    format_names,
+    format_time,
+    spell_setting,
+)
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.constants import BROADCAST_PREFIX, DIRECT_QUEUE_SUFFIX
 from celery_strategies.broker.models.stats import BOUNDS
@@ -173,19 +178,10 @@ def _describe(tasks: Mapping[str, Stats]) -> str:
 def _suggest_config(app: Celery, settings: Settings, names: Collection[str]) -> Iterator[str]:
     """Yield the lines that move some tasks to a queue with a percent limit."""
     routes = {name: {"queue": LONG_QUEUE} for name in names}
-    yield f"{_spell(app, 'task_routes')} = {json.dumps(routes)}"
+    yield f"{spell_setting(app, 'task_routes')} = {json.dumps(routes)}"
     if LONG_QUEUE not in settings.limits.queues:
         limits = {"queues": {LONG_QUEUE: {"to": f"{LONG_QUEUE_PERCENT}%"}}}
-        yield f"{_spell(app, 'strategies_limits')} = {json.dumps(limits)}"
+        yield f"{spell_setting(app, 'strategies_limits')} = {json.dumps(limits)}"
     for name in names:
         if getattr(app.tasks.get(name), "queue", None):
             yield f"# Remove queue= from the decorator of {name}, since it overrides the route."
-
-
-def _spell(app: Celery, setting: str) -> str:
-    """Return the name of a setting in the style of an app's configuration. Celery refuses a mix of styles."""
-    if namespace := getattr(app, "namespace", None):
-        return f"{namespace.rstrip('_')}_{setting}".upper()
-    if "CELERY_ROUTES" in list(app.conf):
-        return f"CELERY_{setting.removeprefix('task_')}".upper()
-    return setting if app.loader.conf else f"app.conf.{setting}"

@@ -26,7 +26,8 @@ def list_tenants() -> Response:
     name = request.args.get("queue") or None
     queues = snapshot.select_tenant_queues(name)
     charts = Charts(snapshot, name, DEFAULT_CHART_PERIOD)
-    table = build_table(build_rows(queues, charts.whole), columns.USAGE_COLUMNS)
+    rows = build_rows(queues, charts.whole, _get_full_backlogs())
+    table = build_table(rows, columns.USAGE_COLUMNS)
     crowding = {finding.target["tenant"] for finding in _get_crowding()}
     return render("tenants.html", table=table, queues=queues, charts=charts, crowding=crowding)
 
@@ -43,8 +44,13 @@ def show_tenant() -> Response:
             g.snapshot = snapshot = client.get_snapshot(tenant=name)
     queues = snapshot.select_tenant_queues()
     live = {queue.name: queue.tenants[name] for queue in queues if name in queue.tenants}
-    row = TenantRow(name, charts.whole.tenants.get(name), live)
+    full = [queue for queue, tenants in _get_full_backlogs().items() if name in tenants]
+    row = TenantRow(name, charts.whole.tenants.get(name), live, full)
     return render("tenant.html", queues=queues, row=row, charts=charts, findings=findings)
+
+
+def _get_full_backlogs() -> dict[str, list[str]]:
+    return get_dashboard().cache(Dashboard.find_full_backlogs).get() or {}
 
 
 def _get_crowding() -> list[Finding]:
