@@ -526,7 +526,12 @@ class RandomRun(LongJobSimulation):
         queue = self.random.choice(self.queues)
         self.log("classify for a command", queue.name)
         self.store.loses_next_reply = self.chance(0.2)
-        assert self.store.classify(None, queue, self.random.randint(1, 6)) is not None
+        size = self.random.randint(1, 6)
+        if size % 2:
+            assert self.store.classify(None, queue, size) is not None
+        else:  # As a producer does for strategies_max_backlog.
+            digits = "".join(map(str, queue.priorities))
+            assert self.store.run_script("classify_for_producer", queue.name, size, digits) <= size
         self.store.loses_next_reply = False
 
     def delete_or_move(self) -> None:

@@ -51,6 +51,8 @@ QUEUES = LEDGER, JOBS = "ledger", "jobs"
 WEIGHTS = {"whale": 1, "minnow": 1, "premium": 3}
 SLOTS = 2
 MAX_DELIVERIES = 2
+#: The ``strategies_max_backlog`` of the even seeds with tenants. Their first backlog is longer.
+MAX_BACKLOG = 10
 #: Fewer than a seed has, so that some are dropped.
 KEPT_SUCCESSES = 20
 #: In seconds.
@@ -324,6 +326,7 @@ def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
         settings["strategies_group_mode"] = "fifo"
     elif config.sharing:
         settings.update(strategies_fair_share=True, strategies_fair_share_by=config.sharing)
+        settings["strategies_max_backlog"] = None if config.seed % 2 else MAX_BACKLOG
     if config.limit and not (config.limit.is_on_task or config.limit.is_header):
         rule = config.limit.get_rule(deployed=deployed)
         settings["strategies_limits"] = (

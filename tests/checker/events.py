@@ -20,6 +20,8 @@ EventKind: TypeAlias = Literal[
     "received",
     # A call that may fail, and its exception. If it returns, "publish" follows.
     "offer", "refused",
+    # A call that strategies_max_backlog has refused, and that is then repeated without the limit.
+    "backlog full",
     # A message without a valid signature, and anything that it has caused.
     "forge", "forbidden",
     # What did not happen while Redis was full.

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from celery_strategies import debounce, limit, settle_cost, unique
 from tests.checker.configuration import DEBOUNCE_WAIT, JOBS, METERED_BURST, METERED_RATE
 from tests.checker.events import KEYED_TASKS, Job
+from tests.checker.messages import publish
 
 if TYPE_CHECKING:
     from tests.checker.workload import Workload
@@ -86,7 +87,7 @@ class KeyedProducer:
             job = job._replace(has_errback=rng.random() < 0.15)
             workload.reuse_id(job)
             signature, since = workload.build_signature(job), time.time()
-            if (job_id := signature.apply_async().id) == job.id:
+            if (job_id := publish(workload.cluster.journal, signature).id) == job.id:
                 workload.record_publish(since, job)
             else:
                 workload.cluster.journal.record(

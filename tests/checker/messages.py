@@ -9,6 +9,8 @@ from typing import Any
 from celery.canvas import Signature
 from kombu.serialization import register
 
+from celery_strategies import BacklogFullError
+from celery_strategies.publishing import backlog_limit
 from tests.checker.configuration import TIME_LIMIT, WEIGHTS, Configuration
 from tests.checker.events import Job, Journal
 from tests.support import signing
@@ -40,12 +42,25 @@ def build_signature(app: Any, config: Configuration, job: Job) -> Signature:
     )
 
 
+def publish(journal: Journal, signature: Signature) -> Any:
+    """Publish a signature. If the backlog limit refuses it, publish it again without the limit.
+
+    A refused call that had left a message or a unique key behind would thus make a job run twice, or not at all.
+    """
+    try:
+        return signature.apply_async()
+    except BacklogFullError as error:
+        journal.record("backlog full", text=error.tenant)
+    with backlog_limit._accept_all():
+        return signature.apply_async()
+
+
 def offer(journal: Journal, signature: Signature, job: Job) -> None:
     """Publish a job although Redis may be unavailable or full. If the call raises, the job may or may not exist."""
     since = time.time()
     journal.record("offer", job=job.id, fields=job._asdict())
     try:
-        signature.apply_async()
+        publish(journal, signature)
     except Exception as error:
         journal.record("refused", job=job.id, text=f"{error!r:.200}")
     else:

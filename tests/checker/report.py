@@ -40,6 +40,7 @@ class Summary:
 
     def __init__(self) -> None:
         self.seeds = self.jobs = self.runs = self.lost_runs = self.yields = self.cancels = 0
+        self.refusals = 0
         self.seconds = self.unstalled_seconds = 0.0
         self.failed_seeds: list[int] = []
         self.faults: Counter[str] = Counter()
@@ -54,6 +55,7 @@ class Summary:
         self.lost_runs += sum(bool(run.losses) for run in history.runs)
         self.yields += len(history.select("yield"))
         self.cancels += len(history.select("cancelled"))
+        self.refusals += len(history.select("backlog full"))
         self.seconds += measure(*history.span, [])
         self.unstalled_seconds += measure(*history.span, history.stalls)
         self.faults.update(each.text for each in history.select("fault"))
@@ -73,6 +75,7 @@ class Summary:
         yield f"seeds: {self.seeds}, stalled for {1 - self.unstalled_seconds / (self.seconds or 1):.0%} of their time"
         yield f"jobs: {self.jobs}, with {self.runs} runs, {self.lost_runs} of them near a death or a lost lease"
         yield f"runs that a checkpoint has stopped: {self.yields} yields, {self.cancels} cancels"
+        yield f"calls that the backlog limit has refused: {self.refusals}"
         for title, counts in (("faults", self.faults), ("violations", self.violations)):
             yield f"{title}: {counts.total()}"
             yield from (f"  {count:5} {name}" for name, count in sorted(counts.items()))

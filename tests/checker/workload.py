@@ -21,7 +21,7 @@ from celery_strategies import Client, StrategiesError
 from tests.checker.cluster import Cluster
 from tests.checker.configuration import JOBS, LEDGER, MAX_STEPS, QUEUES, WEIGHTS, Acks
 from tests.checker.events import Event, Job
-from tests.checker.messages import build_signature, offer
+from tests.checker.messages import build_signature, offer, publish
 from tests.support.client import get_states
 
 #: In seconds.
@@ -264,7 +264,7 @@ class Workload:
 
     def _send(self, signature: Signature, *jobs: Job) -> None:
         since = time.time()
-        signature.apply_async()
+        publish(self.cluster.journal, signature)
         self.record_publish(since, *jobs)
 
     def record_publish(self, since: float, *jobs: Job) -> None:
