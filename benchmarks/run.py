@@ -24,6 +24,7 @@ def main() -> None:
         cost,
         distance,
         fairness,
+        flood,
         idle,
         memory,
         scale,
@@ -34,7 +35,18 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Run the cleanup on SIGTERM too.
     parser = argparse.ArgumentParser(description=__doc__)
     commands = parser.add_subparsers(required=True)
-    for module in (connections, cost, distance, fairness, idle, memory, scale, small_plan, soak):
+    for module in (
+        connections,
+        cost,
+        distance,
+        fairness,
+        flood,
+        idle,
+        memory,
+        scale,
+        small_plan,
+        soak,
+    ):
         command = commands.add_parser(
             module.__name__.removeprefix("benchmarks.").replace("_", "-"),
             help=module.__doc__.splitlines()[0],

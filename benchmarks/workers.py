@@ -1,4 +1,4 @@
-"""Redis servers, and workers of the app in ``jobs.py``."""
+"""Redis servers and workers. By default, those run the app in ``jobs.py``."""
 
 from __future__ import annotations
 
@@ -38,8 +38,9 @@ def run_worker(
     *options: str,
     pool: str = "strategies",
     source: Path = ROOT,
+    app: str = "benchmarks.jobs",
     **settings: object,
-) -> Iterator[None]:
+) -> Iterator[ProcessTree]:
     """Run a worker with some command-line options and settings. The block begins when it is ready.
 
     The worker imports ``celery_strategies`` from the directory *source*.
@@ -50,7 +51,7 @@ def run_worker(
         "-m",
         "celery",
         "-A",
-        "benchmarks.jobs",
+        app,
         "worker",
         "-n",
         name,
@@ -61,10 +62,10 @@ def run_worker(
     env = {**os.environ, "BENCHMARK_REDIS": server.url, "BENCHMARK_SETTINGS": json.dumps(settings)}
     env |= {"PYTHONPATH": str(ROOT), "BENCHMARK_STARTS_KEY": STARTS_KEY}
     log = server.folder / f"{name}.log"
-    with closing(ProcessTree(command, log, env, cwd=source)):
+    with closing(ProcessTree(command, log, env, cwd=source)) as worker:
         try:
             wait_until(lambda: "The worker is ready" in log.read_text(), "the worker starts", 60)
-            yield
+            yield worker
         except AssertionError:
             print(log.read_text()[-2000:], file=sys.stderr)
             raise

@@ -104,6 +104,14 @@ def test_the_cost_benchmark_prints_a_column_for_each_system():
     )
 
 
+@pytest.mark.slow
+def test_the_flood_benchmark_gets_through_an_import_of_twice_the_limit():
+    """The script fails if a row is lost or repeated, or a call of another tenant is refused."""
+    short = [sys.executable, "benchmarks/run.py", "flood", "import", "--rows", "4000"]
+    table = subprocess.check_output(short, cwd=ROOT, text=True, env=BENCHMARK_ENV)
+    assert re.search(r"^\| rows that ran +\| 4,000 +\| 4,000 +\|$", table, re.MULTILINE)
+
+
 def test_the_page_has_a_place_for_each_table_of_the_cost_benchmark():
     program = "from benchmarks.cost import PAGE_FIGURES; print(*PAGE_FIGURES)"
     scenarios = subprocess.check_output(
