@@ -69,6 +69,7 @@ nav:
       - Queues and priorities: guides/queues.md
       - Concurrency limits: guides/concurrency-limits.md
       - Rate limits: guides/rate-limits.md
+      - Backlog limit: guides/backlog-limit.md
       - Long jobs: guides/long-jobs.md
       - Ordered jobs: guides/order.md
       - Unique and debounced jobs: guides/unique.md
