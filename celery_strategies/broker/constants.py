@@ -172,6 +172,9 @@ FALLBACK_FAILED_BYTES = 2_500_000
 #: Above this share of ``maxmemory``, finished jobs are dropped, and messages that would double stay unclassified.
 #: See ``_retention.lua`` and ``_classifier.lua``.
 NEARLY_FULL = 0.8
+#: A script call that adds this much to Lua's heap collects garbage, in at most this multiple of what it has added.
+MIN_GARBAGE_KB = 250
+COLLECTION_FACTOR = 8
 
 # Floods
 

@@ -56,8 +56,14 @@ READING_SCRIPTS = ("read_limits", "read_maxmemory", "read_messages")
 #: never exists, so a cluster refuses the whole call while the hash slot is migrating, when some of the script's keys
 #: may already be on another node.
 _FIRST_WRITE = "redis.call('DEL', KEYS[#KEYS])\n"
-#: Redis refuses this write when it is full, as it does a plain publish.
-_PRODUCER_WRITE = "redis.call('LPUSHX', KEYS[#KEYS], '')\n"
+#: Redis refuses this write when it is full, as it does a plain publish. A refused call never reaches the prelude's
+#: ``collect_garbage()``, and the copies of refused messages would keep the server full. So the call first drops its
+#: message, which is the last argument, and then repeats the write to raise Redis's own error.
+_PRODUCER_WRITE = """if type(redis.pcall('LPUSHX', KEYS[#KEYS], '')) == 'table' then
+collectgarbage('step', constants.COLLECTION_FACTOR * #table.remove(ARGV) / 1024)
+redis.call('LPUSHX', KEYS[#KEYS], '')
+end
+"""
 #: The scripts never see this argument, so their ARGV is the same as in a function.
 _TAKE_NAME = "local script_name = table.remove(ARGV, 1)\n"
 #: A function needs no first write. Redis refuses it wherever it refuses writes, and these flags allow it the rest of
@@ -161,11 +167,13 @@ def load_library(kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
 
 
 def _build_body(name: str) -> str:
-    """Return the text of a script between the prelude's ``begin_call()`` and ``end_call()``."""
+    """Return the text of a script, with the prelude's ``begin_call()``, ``end_call()`` and ``collect_garbage()``."""
     source = _read_marked(name)
+    # Once this function has returned, its locals no longer keep messages alive.
+    reply = f"(function()\n{source}end)()"
     if "\nend_call()" not in source:
-        source = f"return end_call((function()\n{source}end)())\n"
-    return f"begin_call()\n{source}"
+        reply = f"end_call({reply})"
+    return f"begin_call()\nreturn collect_garbage({reply})\n"
 
 
 def _bundle(opening: str, body: str, kombu_names: KombuNames) -> Script:

@@ -6,7 +6,8 @@
 -- must not change its own variables, and its top level must not read ARGV, a key's name or the clock. Whatever belongs
 -- to one call is a field of `this_call`, which the module that owns the field creates when it needs it. The one
 -- exception is a cache of key names in _selection.lua.
--- luacheck: ignore begin_call call clock end_call ids key_root keys load_module require require_lazily this_call
+-- luacheck: ignore begin_call call clock collect_garbage end_call ids key_root keys load_module
+-- luacheck: ignore require require_lazily this_call
 local this_call, key_root, call, clock, commands, ids, keys
 
 local loaded = {}
@@ -24,7 +25,7 @@ end
 
 -- Forget the previous call.
 local function begin_call()
-  this_call = {}
+  this_call = { heap_kb = collectgarbage('count') }
   key_root = ARGV[1] .. constants.KEY_ROOT
   if not call then
     clock = require('clock')
@@ -43,6 +44,29 @@ local function end_call(reply)
   end
   if this_call.activated_queues then
     loaded.fair_share.wake_workers()
+  end
+  return reply
+end
+
+-- Free what a call with large messages has left, and pass on the script's reply. This follows every script.
+--
+-- From Redis 7.4 on, Lua's heap counts toward `maxmemory`. Lua's collector does as little work for a large string as
+-- for a small one, so a few messages could keep a small server full. The reply stays until a later collection.
+local function collect_garbage(reply)
+  local heap_kb = collectgarbage('count')
+  -- The arguments were in the heap before the call began. A script that is given a new message takes it last.
+  local added_kb = heap_kb - this_call.heap_kb + #ARGV[#ARGV] / 1024
+  if added_kb < constants.MIN_GARBAGE_KB then
+    return reply
+  end
+  this_call = nil
+  table.remove(ARGV)
+  -- Other applications' scripts can make the heap of any size, so the work must be in proportion to this call.
+  local work_kb = constants.COLLECTION_FACTOR * added_kb
+  if work_kb >= heap_kb then
+    collectgarbage()
+  else
+    collectgarbage('step', work_kb)
   end
   return reply
 end
