@@ -7,13 +7,16 @@ import uuid
 from datetime import datetime, timezone
 
 import pytest
+from redis import Redis
 
 from celery_strategies import Client, JobSelector, setup
 from celery_strategies.admin.checks.doctor import run_checks
 from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import (
+    ExceptionDetails,
     LimitId,
     QueueOptions,
+    QueueSpec,
     RecordState,
     RequeueReason,
     TaskLimit,
@@ -150,6 +153,78 @@ def test_messages_that_grow_a_little_are_classified_for_longer(fleet: Fleet, flo
     fleet.classify()
     assert 0 < fleet.client.llen("jobs") < count
     assert 0.945 < get_share(fleet) < 0.96
+
+
+def fill_cache(fleet: Fleet, policy="volatile-lru"):
+    """Store pages with an expiry in another database, until Redis evicts some."""
+    fleet.client.config_set("maxmemory-policy", policy)
+    with Redis(port=fleet.redis.port, db=1) as cache:
+        while not cache.info("stats")["evicted_keys"]:
+            for _ in range(20):
+                cache.set(f"page:{uuid.uuid4()}", "x" * 20_000, ex=3600)
+
+
+def clear_cache(fleet: Fleet):
+    with Redis(port=fleet.redis.port, db=1) as cache:
+        cache.flushdb()
+
+
+@pytest.mark.parametrize("kind", ["large", "from another language"])
+@pytest.mark.parametrize("policy", ["volatile-lru", "volatile-ttl", "allkeys-lfu"])
+def test_beside_a_cache_messages_that_grow_are_classified_unless_jobs_can_be_evicted(
+    fleet: Fleet, build_job, kind, policy
+):
+    fill_cache(fleet, policy)
+    fleet.store.set_queue_options("jobs", FAIR)
+    for number in range(200):
+        is_large = kind == "large"
+        message = build_job(argsrepr="x" * 8500) if is_large else build_message(f"{number}", "a")
+        fleet.client.lpush("jobs", message)
+    fleet.classify()
+    assert fleet.count_records() == (200 if policy.startswith("volatile") else 0)
+
+
+def test_beside_a_cache_messages_that_double_take_only_a_tenth_more(fleet: Fleet):
+    fill_cache(fleet)
+    fleet.store.set_queue_options("jobs", FAIR)
+    maxmemory = MAXMEMORY * fleet.redis.memory_scale
+    for _ in range(maxmemory // 300_000):
+        fleet.client.lpush("jobs", *(build_message(f"{uuid.uuid4()}", "a") for _ in range(100)))
+    fleet.classify()
+    assert 0.09 < 450 * fleet.count_records() / maxmemory < 0.11
+
+
+def test_failed_jobs_are_kept_beside_a_cache_until_a_backlog_has_replaced_it(fleet: Fleet, flood):
+    fill_cache(fleet)
+    fleet.publish("a*30")
+    slot = fleet.slot()
+    while slot.fetch():
+        fleet.store.keep_failed(slot.pop_tag(), ExceptionDetails("ValueError", "", "x" * 20_000))
+    assert len(fleet.read_failed()) == 30
+    clear_cache(fleet)
+    flood(0.9, ["other"], argsrepr="x" * 8500)
+    fleet.store.maintain_queues([QueueSpec("jobs")])
+    assert len(fleet.read_failed()) < 20
+
+
+@pytest.mark.parametrize("scene", ["has been full", "has many small keys with an expiry"])
+def test_a_volatile_policy_without_a_cache_makes_no_room(
+    fleet: Fleet, flood, flood_from_another_language, scene
+):
+    if scene == "has been full":
+        fill_cache(fleet)
+        clear_cache(fleet)
+    fleet.client.config_set("maxmemory-policy", "volatile-lru")
+    for number in range(50 if scene == "has been full" else 1000):
+        fleet.client.set(f"celery-task-meta-{number}", "", ex=86_400)
+    flood_from_another_language(0.78)
+    fleet.classify()
+    assert get_share(fleet) < 0.83
+    fleet.client.delete("jobs")
+    flood(0.96, step=2, argsrepr="x" * 8500)
+    fleet.classify()
+    assert fleet.client.exists("jobs")
+    assert get_share(fleet) < 0.97
 
 
 @pytest.mark.parametrize("kind", ["large", "with a shadow name", "from another language"])

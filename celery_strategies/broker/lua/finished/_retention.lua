@@ -8,7 +8,8 @@
 --   2. The jobs of one kind share one budget in all queues.
 --   3. An operator can set the budget of evictable jobs. That of protected jobs follows it only upward.
 --   4. Finished jobs yield to waiting ones. If Redis is nearly full, the history and then evictable jobs go until
---      it no longer is. Protected jobs go last, and only as far as they exceed the default budget.
+--      it no longer is. Protected jobs go last, and only as far as they exceed the default budget. A cache that Redis
+--      evicts is no reason to drop jobs, so it leaves room for the default budgets of the first two kinds.
 -- Whichever limit is exceeded, apart from the age, _holdings.lua decides whose oldest job goes.
 --
 -- A queue's state hash has the payload bytes of each kind. For each kind, one sorted set has the estimated memory of
@@ -62,7 +63,7 @@ local function get_limits()
     return this_call.retention
   end
   local max_jobs, bytes, age = unpack(call('HMGET', keys.retention, 'max_jobs', 'max_bytes', 'max_age'))
-  local used, maxmemory = memory.read()
+  local used, maxmemory, is_volatile = memory.read()
   local default_bytes = maxmemory and constants.MAX_FAILED_BYTES or constants.FALLBACK_FAILED_BYTES
   local room = math.huge
   if used and (maxmemory or 0) > 0 then
@@ -70,6 +71,9 @@ local function get_limits()
     default_bytes = math.max(constants.MIN_FAILED_BYTES, math.min(default_bytes, share))
     local kept = get_total('history') + get_total('evictable') + get_total('protected')
     room = math.max(constants.MIN_FAILED_BYTES, constants.NEARLY_FULL * maxmemory - used + kept)
+    if is_volatile and used > constants.NEARLY_FULL * maxmemory and memory.evicts_cache() then
+      room = math.max(room, 2 * default_bytes)
+    end
   end
   this_call.retention = {
     max_jobs = tonumber(max_jobs) or constants.RETENTION_MAX_JOBS,

@@ -20,6 +20,9 @@ local MAX_SMALL_BYTES = 10000
 local MAX_SHRINKING_BYTES = 5000
 -- A larger one grows by up to a tenth. It is classified until this share of `maxmemory` is in use.
 local MAX_SHARE_FOR_LARGE = 0.95
+-- Beside a cache, messages that would double are classified until the records take this share of `maxmemory`.
+local MAX_SHARE_FROM_CACHE = 0.1
+local RECORD_BYTES = 450
 
 -- Return the result of plans.read(). Loads that module only for a tenant's message that has the header.
 local function read_plan(tenant, envelope, options, earlier, is_due)
@@ -143,12 +146,21 @@ local function from_end(n)
   return ('-%d'):format(n)
 end
 
+-- Return whether a cache can give way to more records. The bound keeps a backlog that doubles from taking all its room.
+local function can_take_from_cache()
+  if this_call.can_take_from_cache == nil then
+    this_call.can_take_from_cache = memory.evicts_cache()
+      and call('HLEN', keys.records) < memory.count_fitting(MAX_SHARE_FROM_CACHE, RECORD_BYTES, 0, math.huge)
+  end
+  return this_call.can_take_from_cache
+end
+
 -- Return whether Redis is too full for a message to grow. One that packing cannot shrink may double in size.
 local function lacks_room(message)
   if not packing.has_phrases(message) then
-    return memory.get_used_share() > constants.NEARLY_FULL
+    return memory.get_used_share() > constants.NEARLY_FULL and not can_take_from_cache()
   end
-  return #message > MAX_SHRINKING_BYTES and memory.get_used_share() > MAX_SHARE_FOR_LARGE
+  return #message > MAX_SHRINKING_BYTES and memory.get_used_share() > MAX_SHARE_FOR_LARGE and not memory.evicts_cache()
 end
 
 -- Return whether classifying must stop at a list's nth oldest message. It stops only if the next one lacks room
