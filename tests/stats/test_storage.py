@@ -388,3 +388,24 @@ def test_workers_with_ever_new_names_take_bounded_memory(stored, clock):
     assert b"pod" not in zlib.decompress(stored.store.connection.execute("HGET", TOTALS, "totals"))
     clock.advance(MAX_PERIOD)
     assert stored.get_period(MAX_PERIOD).workers == {}
+
+
+@pytest.mark.parametrize("workers", [20, 100])
+def test_each_worker_adds_about_five_kilobytes_to_a_day_of_a_queue(workers):
+    """docs/operate/monitoring.md gives this figure. Each worker runs a job every two seconds."""
+    random, size = Random(1), 0
+    fleet = {
+        f"{random.getrandbits(48):012x}": f"celery@worker-7d9f8b6c5-{random.getrandbits(20):05x}"
+        for _ in range(workers)
+    }
+    for resolution in RESOLUTIONS:
+        bucket = Bucket()
+        for worker_id, name in fleet.items():
+            started_at, seen_at = (round(1.8e9 + 60 * random.random(), 3) for _ in range(2))
+            worker = WorkerUsage(name=name, slots=4, started_at=started_at, seen_at=seen_at)
+            for _ in range(resolution.interval // 2):
+                worker.add_outcome("succeeded", run_time := random.lognormvariate(-1.5, 1))
+                worker.slot_seconds += run_time
+            bucket.workers[worker_id] = worker
+        size += len(bucket.encode()) * resolution.retention // resolution.interval
+    assert 4000 < size / workers < 6000
