@@ -328,6 +328,17 @@ def test_an_incident_is_kept_in_place_of_a_month_of_everyday_failures(
     assert len(others) >= 0.72 * len(before)
 
 
+@pytest.mark.parametrize(("tenants", "kept"), [(1, 75), (2, 50), (3, 25), (4, 0), (5, 0)])
+def test_each_tenant_in_a_storm_erases_a_quarter_of_the_other_failed_jobs(
+    fleet: Fleet, tenants, kept
+):
+    fleet.store.set_retention(Retention(max_jobs=100), [])
+    fleet.store.set_queue_options("jobs", FAIR)
+    fail(fleet, " ".join(f"quiet{number}-*1" for number in range(100)))
+    fail(fleet, " ".join(f"storm{number}-*60" for number in range(tenants)))
+    assert get_kept(fleet)[0].count("quiet") == kept
+
+
 def test_a_storm_of_many_tenants_in_several_queues_spares_a_queue_with_few_failures(fleet: Fleet):
     fleet.store.set_retention(Retention(max_bytes=175_000), [])
     for queue in ("jobs", "a", "b", "c"):
