@@ -126,6 +126,10 @@ LOAD_TOLERANCE = 1 - 1e-9
 LOAD_SKEW = 2**-36
 #: A job's run time moves its tenant's mean by one part in this many of their difference.
 RUN_TIME_SMOOTHING = 8
+#: A free job is an outlier if it takes over this many times as long as expected. It doesn't move its tenant's mean.
+OUTLIER_FACTOR = 16
+#: A tenant has at most this many outliers in a row. After those, its jobs count as having become long.
+MAX_OUTLIERS = 2
 #: Fields of a queue's hash ``run_times``, for ``_least_busy.lua``: the queue's recent run time, its last start, and
 #: the slots that jobs without a tenant have borrowed.
 RECENT_FIELD = f"{ID_SEPARATOR}recent"
