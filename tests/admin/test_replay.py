@@ -51,6 +51,36 @@ def test_the_simulator_starts_the_same_jobs_as_redis(redis, clock, by_time, tena
     fleet.close()
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_the_simulator_starts_the_same_jobs_as_redis_after_exports_on_idle_slots(
+    redis, clock, seed
+):
+    rng, fleet, queue = random.Random(seed), Fleet(redis), FairQueue[str](by_time=True)
+    fleet.store.set_queue_options("jobs", replace(FAIR, share_by_time=True))
+    slot, published = fleet.slot(), Counter[str]()
+
+    def run(tenants: list[str], seconds: int) -> None:
+        for tenant in tenants:
+            published[tenant] += 1
+            fleet.publish(f"{tenant}*1")
+            fleet.classify()
+            queue.add(f"{tenant}{published[tenant]}", tenant)
+        while queue:
+            name, start = queue.start()
+            assert slot.fetch() == name
+            clock.advance(seconds)
+            clock.align()
+            slot.ack()
+            queue.finish(start, seconds)
+
+    run(["old"] * 20, 1000)  # A young queue has less virtual time than the credit needs.
+    run(["old"] * 70, 1)
+    for _ in range(8):
+        run([rng.choice("abcdef")] * rng.randint(1, 4), rng.choice([10, 20, 300]))
+        run(rng.choices("abcdef", k=20), 1)
+    fleet.close()
+
+
 @pytest.mark.parametrize("by_time", [False, True], ids=["by jobs", "by time"])
 @pytest.mark.parametrize("slot_count", [2, 5, 12])
 def test_the_simulator_chooses_the_same_queues_as_redis(redis, clock, by_time, slot_count):

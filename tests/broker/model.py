@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Literal, NamedTuple
 
+from celery_strategies.broker.constants import MAX_OUTLIERS, OUTLIER_FACTOR, RUN_TIME_SMOOTHING
 from celery_strategies.broker.models import CancelReason, LimitId, QueueOptions, TaskLimit
 from celery_strategies.deduplication.models import UniqueClaim
 from celery_strategies.settings import LimitRule
@@ -164,6 +165,22 @@ class Lock:
     renewed_at: int = 0
     fencing_token: int = 0
     active_job: Job | None = None
+
+
+class Estimate(NamedTuple):
+    """What a queue expects of a tenant's next job. Times are milliseconds."""
+
+    mean: float | None
+    #: How many of the tenant's last jobs in a row were left out of the mean.
+    outliers: int
+
+    def add(self, run_time: int, queue_mean: float | None, *, is_free: bool) -> Estimate:
+        """Return the estimate after one more job."""
+        expected = self.mean or queue_mean or math.inf
+        if is_free and run_time > OUTLIER_FACTOR * expected and self.outliers < MAX_OUTLIERS:
+            return Estimate(expected, self.outliers + 1)
+        mean = self.mean or run_time
+        return Estimate(mean + (run_time - mean) / RUN_TIME_SMOOTHING, 0)
 
 
 def names_concurrency(rule: LimitRule | None) -> bool:

@@ -14,13 +14,17 @@ from functools import partial
 from random import Random
 from typing import Any
 
+import pytest
+
 from celery_strategies.broker.constants import (
     BORROW_GAP_MS,
     BORROWED_FIELD,
+    CREDIT_JOBS,
     ID_SEPARATOR,
     NO_TENANT_RECENT_FIELD,
     RECENT_FIELD,
     SEQUENCE_HEADER,
+    TIE_RANGE,
     UNIQUE_FIELD,
 )
 from celery_strategies.broker.keys import Keys, KombuNames
@@ -46,7 +50,7 @@ from celery_strategies.deduplication.store import start_unique
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
 from tests.broker.fleet import build_message
-from tests.broker.model import Job, Model, State, scale_rule
+from tests.broker.model import Estimate, Job, Model, State, scale_rule
 from tests.broker.plans import Plans
 from tests.broker.simulated_store import SimulatedStore, Snapshot
 from tests.broker.usage_model import UsageModel
@@ -289,6 +293,7 @@ class Simulation:
             self._check_exemption(job, candidates)
         else:
             self._check_share(job, candidates)
+        self._check_catch_up(job)
         assert model.now >= worker.last_job_at + backoff_ms, "a standby did not back off"
         assert reservation.throttled_by == job.throttled_by
         self._check_message(job, reservation)
@@ -303,6 +308,21 @@ class Simulation:
         worker.last_job_at = model.now
         self._passed_on |= {job.queue, woken_for}
         return job
+
+    def _check_catch_up(self, job: Job) -> None:
+        """Check that a fetch leaves a tenant that was running nothing no further behind than its credit."""
+        model, keys, execute = self.model, self.store.keys, self.store.connection.execute
+        if job.is_migrated or not model.options[job.queue].share_by_time:
+            return
+        if model.count_running(job.queue, job.tenant):
+            return
+        fields = f"{job.tenant or ''}{ID_SEPARATOR}{job.priority}", f"{ID_SEPARATOR}stride"
+        turn, stride = execute("HMGET", keys.run_times(job.queue), *fields)
+        virtual_time = execute("HGET", keys.state(job.queue), f"time:{job.priority}")
+        if turn and stride and virtual_time:
+            # The last job of a tenant advances the virtual time by a fraction of a job.
+            allowed = (CREDIT_JOBS + 1) * float(stride) + 2 * TIE_RANGE
+            assert float(virtual_time) - float(turn) <= allowed, f"{job} has turns to catch up"
 
     def get_demands(self, worker: Worker, queue: str) -> list[int]:
         """Return the values that a queue's demand may have, since the model does not know whose turn it is."""
@@ -655,6 +675,7 @@ class Simulation:
             for queue, priority, tenant, _ in self.store.take_snapshot().loads
             if (queue, priority) == (job.queue, job.priority)
         }
+        estimate, queue_mean = self._read_estimate(job)
         yield
         after = execute("HGET", keys.run_times(job.queue), field)
         refunded = min(float(before), float(reservation.get("previous_turn", 0)))
@@ -663,6 +684,20 @@ class Simulation:
             assert is_free, f"{job} has spent credit, although no other tenant waits"
         elif delivery.started_at and eligible - {job.tenant} and refunded < float(before):
             assert not is_free, f"{job} has spent no credit, although one of {eligible} waits"
+        if delivery.started_at and reservation.get("stride"):
+            run_time = max(1, self.model.now - delivery.reservation.tag.fetched_at_us // 1000)
+            # A tenant's turn can equal the refunded one by chance.
+            cases = {is_free, not self.model.may_keep_others_waiting(job)}
+            expected = [estimate.add(run_time, queue_mean, is_free=case) for case in cases]
+            actual, _ = self._read_estimate(job)
+            assert actual in map(pytest.approx, expected), f"{job} leaves {actual}, not {expected}"
+
+    def _read_estimate(self, job: Job) -> tuple[Estimate, float | None]:
+        """Return the estimate for a job's tenant, and the mean run time of its queue."""
+        tenant, key = job.tenant or "", self.store.keys.run_times(job.queue)
+        fields = tenant, f"{tenant}{ID_SEPARATOR}outliers", ID_SEPARATOR
+        mean, outliers, queue_mean = self.store.connection.execute("HMGET", key, *fields)
+        return Estimate(mean and float(mean), int(outliers or 0)), queue_mean and float(queue_mean)
 
     def ack(self, worker: Worker, slot: int, *, has_succeeded: bool = False) -> None:
         started = worker.deliveries[slot].started_at is not None

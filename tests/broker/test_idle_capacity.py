@@ -11,11 +11,12 @@ from random import Random
 
 import pytest
 
-from celery_strategies.broker.constants import CREDIT_JOBS, CREDIT_PER_FREE_JOB
+from celery_strategies.broker.constants import CREDIT_JOBS, CREDIT_PER_FREE_JOB, MAX_OUTLIERS
 from celery_strategies.broker.models import INDEFINITELY, LimitId, TaskLimit, WorkerInfo
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
-from tests.broker.fleet import FAIR, Fleet, Slot
+from tests.broker.fleet import FAIR, KEYS, Fleet, Slot
+from tests.broker.test_age import DAY, SECOND
 from tests.broker.test_order import CRM, HOUR_MS, occupy_crm
 from tests.support.clock import Clock
 
@@ -47,9 +48,22 @@ class Worker:
         while self.run():
             pass
 
-    def count_jobs_ahead(self, tenant: str) -> int:
+    def make_old(self) -> None:
+        """Give the queue a day of work in its past. A young queue has less virtual time than the credit needs."""
+        self.fleet.client.hset(KEYS.state("jobs"), "time:0", DAY * SECOND)
+
+    def run_alone(self, tenants: str, seconds: float = 1) -> None:
+        """Run one job of each of some tenants, while no other job runs or waits."""
+        for tenant in tenants.split():
+            self.fleet.publish(f"{tenant}*1")
+            assert self.slots[0].fetch()
+            self.clock.advance(seconds)
+            self.clock.align()
+            self.slots[0].ack()
+
+    def count_jobs_ahead(self, tenant: str, fan_out: str = FAN_OUT) -> int:
         """Publish a fan-out and then one job of a tenant. Return how many jobs start before that one."""
-        self.fleet.publish(f"{FAN_OUT} {tenant}*1")
+        self.fleet.publish(f"{fan_out} {tenant}*1")
         return self.run(80 // len(self.slots) + 1).index(tenant)
 
 
@@ -156,6 +170,70 @@ def test_a_tenant_keeps_all_its_credit_when_the_average_job_grows(fleet, clock, 
     assert worker.count_jobs_ahead("a") <= 4
 
 
+@pytest.mark.parametrize("slots", [4, 10])
+@pytest.mark.parametrize(
+    ("tenants", "seconds"), [("other", 240), ("w x y z", 10), ("w x y z", 100)], ids=str
+)
+def test_a_fan_out_of_jobs_that_are_shorter_than_usual_has_no_turns_to_catch_up(
+    fleet, clock, slots, tenants, seconds
+):
+    worker = Worker(fleet, clock, slots)
+    worker.make_old()
+    worker.run_alone(tenants, seconds)
+    worker.run_alone("a")
+    fleet.publish("w*30 x*30 y*30 z*30 v*30")
+    worker.run(20 // slots)
+    assert worker.count_jobs_ahead("a", fan_out="") <= 5
+
+
+#: A fan-out of one job for each tenant, as an argument for ``Worker.run_alone`` and for ``Fleet.publish``.
+SITES = " ".join(f"site{number}-" for number in range(30))
+WIDE_FAN_OUT = SITES.replace("-", "-*1")
+
+
+def count_sites_ahead(worker: Worker, tenant: str) -> int:
+    """Let the queue's mean run time return to a second. Return how many later jobs then overtake one of a tenant."""
+    for _ in range(3):
+        worker.run_alone(SITES)
+    worker.fleet.publish(f"{tenant}*1 {WIDE_FAN_OUT}")
+    return worker.run(31).index(tenant)
+
+
+@pytest.mark.parametrize(
+    ("run_times", "jobs_ahead"),
+    [
+        pytest.param([1, 240], 0, id="one export"),
+        pytest.param([240], 0, id="an export as the first job"),
+        pytest.param([1, 240, 240], 0, id="two exports"),
+        pytest.param([1, 240, 240, 1] * 3, 0, id="exports between short jobs"),
+        pytest.param([1, *[240] * (MAX_OUTLIERS + 1)], 30, id="all jobs have become long"),
+        pytest.param([240] * (MAX_OUTLIERS + 1), 30, id="all jobs are long"),
+        pytest.param([1, 15], 30, id="a job that is not long enough"),
+    ],
+)
+def test_exports_on_idle_slots_make_a_tenant_seem_slow_only_from_the_third_in_a_row(
+    fleet, clock, run_times, jobs_ahead
+):
+    worker = Worker(fleet, clock, slots=1)
+    worker.make_old()
+    worker.run_alone(SITES)
+    for seconds in run_times:
+        worker.run_alone("a", seconds)
+    assert count_sites_ahead(worker, "a") == jobs_ahead
+
+
+def test_one_export_that_has_kept_another_tenant_waiting_makes_its_tenant_seem_slow(fleet, clock):
+    worker = Worker(fleet, clock, slots=1)
+    worker.make_old()
+    worker.run_alone("a")
+    fleet.publish("a*1")
+    worker.run()
+    fleet.publish("b*1")
+    clock.advance(240)
+    worker.drain()
+    assert count_sites_ahead(worker, "a") == 30
+
+
 def test_a_backlog_that_has_had_the_queue_to_itself_takes_turns_with_a_fan_out(fleet, clock):
     worker = Worker(fleet, clock, slots=1)
     fleet.publish("a*60")
@@ -250,7 +328,9 @@ def draw_bursts(rng: Random, slots: int) -> list[tuple[int, str]]:
 class Bound:
     """What G5 allows, from only what a user can see: when jobs are published, start and end."""
 
-    def __init__(self) -> None:
+    def __init__(self, get_rounds: Callable[[str, int], int]) -> None:
+        #: Returns how many rounds a tenant may wait, given its jobs that have kept another tenant waiting.
+        self._get_rounds = get_rounds
         self.waiting, self.running = Counter[str](), Counter[str]()
         #: By tenant: its jobs that have ended while another tenant waited, and the free jobs since the last of those.
         self._charged, self._free_since = Counter[str](), Counter[str]()
@@ -284,23 +364,22 @@ class Bound:
 
     def _watch(self, tenant: str) -> None:
         if self.waiting[tenant] and not self.running[tenant] and tenant not in self._rounds:
-            self._rounds[tenant] = 1 + min(CREDIT_JOBS, self._charged[tenant])
+            self._rounds[tenant] = self._get_rounds(tenant, self._charged[tenant])
             self._starts[tenant] = Counter()
 
 
-@pytest.mark.parametrize(
-    "seed", [seed if seed < 6 else pytest.param(seed, marks=pytest.mark.slow) for seed in range(60)]
-)
-def test_a_tenant_waits_one_round_and_one_more_for_each_job_that_has_kept_others_waiting(
-    fleet, clock, seed
-):
-    rng, bound, numbers = Random(seed), Bound(), itertools.count()
-    worker = Worker(fleet, clock, slots=rng.choice([1, 2, 3, 4, 6, 12]))
-    run_single_jobs(worker, "first", 1)
+def check_bound(
+    worker: Worker, bursts: list[tuple[int, str]], bound: Bound, *, at_once: bool = False
+) -> None:
+    """Publish the *bursts* of jobs of one second, run them all, and let the *bound* check each start.
+
+    With *at_once*, no slot fetches between the bursts of the same time.
+    """
+    fleet, clock, numbers = worker.fleet, worker.clock, itertools.count()
     idle, now = list(worker.slots), 0
     #: By time: a burst, or the slot and the tenant of a job that ends.
     events: list[tuple[int, int, str | tuple[Slot, str]]]
-    events = [(time, next(numbers), burst) for time, burst in draw_bursts(rng, len(idle))]
+    events = [(time, next(numbers), burst) for time, burst in bursts]
     while events:
         time, _, event = heapq.heappop(events)
         clock.advance((time - now) / 1000)
@@ -311,6 +390,8 @@ def test_a_tenant_waits_one_round_and_one_more_for_each_job_that_has_kept_others
             fleet.classify()
             tenant, _, count = event.partition("*")
             bound.publish(tenant, int(count))
+            if at_once and events and events[0][0] == now and isinstance(events[0][2], str):
+                continue
         else:
             slot, tenant = event
             bound.end(tenant)
@@ -320,3 +401,56 @@ def test_a_tenant_waits_one_round_and_one_more_for_each_job_that_has_kept_others
             bound.start(tenant)
             heapq.heappush(events, (now + 1000, next(numbers), (idle.pop(), tenant)))
     assert not bound.waiting.total()
+
+
+def get_usual_rounds(_tenant: str, charged: int) -> int:
+    return 1 + min(CREDIT_JOBS, charged)
+
+
+SLOT_COUNTS = [1, 2, 3, 4, 6, 12]
+
+
+@pytest.mark.parametrize(
+    "seed", [seed if seed < 6 else pytest.param(seed, marks=pytest.mark.slow) for seed in range(60)]
+)
+def test_a_tenant_waits_one_round_and_one_more_for_each_job_that_has_kept_others_waiting(
+    fleet, clock, seed
+):
+    rng = Random(seed)
+    worker = Worker(fleet, clock, slots=rng.choice(SLOT_COUNTS))
+    run_single_jobs(worker, "first", 1)
+    check_bound(worker, draw_bursts(rng, len(worker.slots)), Bound(get_usual_rounds))
+
+
+@pytest.mark.parametrize(
+    "seed", [seed if seed < 2 else pytest.param(seed, marks=pytest.mark.slow) for seed in range(12)]
+)
+@pytest.mark.parametrize("exporter", ["nobody", "a waiting tenant", "another tenant"])
+@pytest.mark.parametrize("earlier_seconds", [0.01, 0.1, 1, 10, 100])
+def test_the_wait_has_a_bound_after_jobs_with_other_run_times(
+    fleet, clock, earlier_seconds, exporter, seed
+):
+    rng = Random(f"{earlier_seconds} {exporter} {seed}")
+    worker = Worker(fleet, clock, slots=rng.choice(SLOT_COUNTS))
+    bursts = draw_bursts(rng, len(worker.slots))
+    tenants = sorted({burst.partition("*")[0] for _, burst in bursts})
+    known = [tenant for tenant in tenants if rng.random() < 0.8]
+    worker.make_old()
+    worker.run_alone("first", earlier_seconds)
+    share = rng.choice([0.5, 1])
+    for tenant in known * rng.choice([1, 3]):
+        worker.run_alone(tenant, earlier_seconds if rng.random() < share else 1)
+    if exporter != "nobody":
+        name = rng.choice(tenants) if exporter == "a waiting tenant" else "other"
+        worker.run_alone(name, rng.choice([20, 240, 3600]))
+        worker.run_alone("first " * rng.choice([0, 0, 10, 70]))
+
+    def get_rounds(tenant: str, charged: int) -> int:
+        """Return the figure of the table in G5."""
+        if earlier_seconds == 1 and tenant in known:
+            return get_usual_rounds(tenant, charged) + (exporter != "nobody")
+        if earlier_seconds >= 1 and not charged:
+            return 7
+        return 23
+
+    check_bound(worker, bursts, Bound(get_rounds), at_once=rng.random() < 0.5)

@@ -963,6 +963,29 @@ class ExportsRun(RandomRun):
             self.start(worker, slot)
 
 
+class MixedRunTimesRun(ExportsRun):
+    """A short run in which the run times rise and fall a hundredfold, and many jobs are free."""
+
+    steps = 20
+
+    def draw_actions(self) -> dict[Callable[[], None], float]:
+        return {self.publish_jobs: 1, self.run_jobs: 3, self.run_lone_jobs: 3}
+
+    def run_jobs(self) -> None:
+        """Run the waiting jobs one after another. They all take equally long."""
+        worker, run_time_ms = self.workers[0], self.random.choice([2, 2, 200])
+        while self.fetch(worker, 0):
+            if self.start(worker, 0):
+                self.wait(run_time_ms)
+                self.ack(worker, 0)
+
+    def run_lone_jobs(self) -> None:
+        tenant = self.random.choice(self.tenants)
+        for _ in range(self.random.randint(1, 4)):
+            self.publish(Job(f"j{next(self.numbers)}", "q0", self.priorities[0], tenant))
+        self.run_jobs()
+
+
 class SequenceRun(RandomRun):
     """A short run in which the jobs of ordered groups often fail, which stops their groups."""
 
@@ -1131,6 +1154,11 @@ def test_a_changing_fleet_follows_the_model(store: SimulatedStore):
 def test_exports_beside_short_jobs_follow_the_model(store: SimulatedStore):
     for seed in SEEDS[::2]:
         run_seed(ExportsRun, store, seed)
+
+
+def test_mixed_run_times_follow_the_model(store: SimulatedStore):
+    for seed in SEEDS[::4]:
+        run_seed(MixedRunTimesRun, store, seed)
 
 
 def test_stopped_sequences_follow_the_model(store: SimulatedStore):

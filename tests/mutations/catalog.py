@@ -202,6 +202,17 @@ MUTATIONS = {
     "every-job-is-free": Mutation(
         "broker/lua/fair_share/_fair_share.lua", "if other ~= tenant then", "if false then"
     ),
+    "idle-tenant-catches-up": Mutation(
+        "broker/lua/fair_share/_fair_share.lua", "turn.count > 0 or not turn.share_by_time", "true"
+    ),
+    "one-export-sets-the-mean": Mutation(
+        "broker/lua/fair_share/_fair_share.lua",
+        "if is_free and run_time_ms",
+        "if false and run_time_ms",
+    ),
+    "long-jobs-stay-outliers": Mutation(
+        "broker/lua/fair_share/_fair_share.lua", " and outliers < constants.MAX_OUTLIERS"
+    ),
     "wait-list-ignores-weight": Mutation(
         "broker/lua/limits/_wait_lists.lua",
         "fair_share.get_stride(queue, priority, tenant, is_rate)",
