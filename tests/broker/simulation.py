@@ -19,12 +19,10 @@ import pytest
 from celery_strategies.broker.constants import (
     BORROW_GAP_MS,
     BORROWED_FIELD,
-    CREDIT_JOBS,
     ID_SEPARATOR,
     NO_TENANT_RECENT_FIELD,
     RECENT_FIELD,
     SEQUENCE_HEADER,
-    TIE_RANGE,
     UNIQUE_FIELD,
 )
 from celery_strategies.broker.keys import Keys, KombuNames
@@ -293,7 +291,6 @@ class Simulation:
             self._check_exemption(job, candidates)
         else:
             self._check_share(job, candidates)
-        self._check_catch_up(job)
         assert model.now >= worker.last_job_at + backoff_ms, "a standby did not back off"
         assert reservation.throttled_by == job.throttled_by
         self._check_message(job, reservation)
@@ -308,21 +305,6 @@ class Simulation:
         worker.last_job_at = model.now
         self._passed_on |= {job.queue, woken_for}
         return job
-
-    def _check_catch_up(self, job: Job) -> None:
-        """Check that a fetch leaves a tenant that was running nothing no further behind than its credit."""
-        model, keys, execute = self.model, self.store.keys, self.store.connection.execute
-        if job.is_migrated or not model.options[job.queue].share_by_time:
-            return
-        if model.count_running(job.queue, job.tenant):
-            return
-        fields = f"{job.tenant or ''}{ID_SEPARATOR}{job.priority}", f"{ID_SEPARATOR}stride"
-        turn, stride = execute("HMGET", keys.run_times(job.queue), *fields)
-        virtual_time = execute("HGET", keys.state(job.queue), f"time:{job.priority}")
-        if turn and stride and virtual_time:
-            # The last job of a tenant advances the virtual time by a fraction of a job.
-            allowed = (CREDIT_JOBS + 1) * float(stride) + 2 * TIE_RANGE
-            assert float(virtual_time) - float(turn) <= allowed, f"{job} has turns to catch up"
 
     def get_demands(self, worker: Worker, queue: str) -> list[int]:
         """Return the values that a queue's demand may have, since the model does not know whose turn it is."""

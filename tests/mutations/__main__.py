@@ -17,6 +17,7 @@ from tests.mutations.catalog import (
     LIFECYCLE_MUTATIONS,
     MUTATIONS,
     ROOT,
+    TURN_MUTATIONS,
     Mutation,
 )
 
@@ -28,6 +29,7 @@ MODEL_TEST = (
 )
 LIFECYCLE_TEST = MODEL_TEST.replace("broker/test_model.py", "lifecycle/test_lifecycle.py")
 COMPARISON_TEST = MODEL_TEST.replace("broker/test_model.py", "compatibility/test_generated.py")
+TURN_TEST = MODEL_TEST.replace("test_model.py", "test_idle_capacity.py -k catch_up")
 DEFAULTS = {"LIFECYCLE_SEQUENCES": "700", "LIFECYCLE_NO_SHRINK": "1"}
 #: Only a failed assertion or a violated guarantee counts. A syntax error or a timeout does not.
 FINDING = re.compile(
@@ -41,6 +43,8 @@ def build_command(mutation: Mutation) -> list[str]:
         return LIFECYCLE_TEST.split()
     if mutation in COMPARISON_MUTATIONS.values():
         return COMPARISON_TEST.split()
+    if mutation in TURN_MUTATIONS.values():
+        return TURN_TEST.split()
     if mutation.is_reached is None:
         return MODEL_TEST.split()
     configs = filter(mutation.is_reached, map(draw_configuration, range(BLOCK_SIZE)))

@@ -202,9 +202,6 @@ MUTATIONS = {
     "every-job-is-free": Mutation(
         "broker/lua/fair_share/_fair_share.lua", "if other ~= tenant then", "if false then"
     ),
-    "idle-tenant-catches-up": Mutation(
-        "broker/lua/fair_share/_fair_share.lua", "turn.count > 0 or not turn.share_by_time", "true"
-    ),
     "one-export-sets-the-mean": Mutation(
         "broker/lua/fair_share/_fair_share.lua",
         "if is_free and run_time_ms",
@@ -385,4 +382,10 @@ COMPARISON_MUTATIONS = {
         "broker/lua/admin/purge_backlog.lua", "is_held or is_ahead(eta)", "is_ahead(eta)"
     ),
 }
-MUTATIONS |= LIFECYCLE_MUTATIONS | COMPARISON_MUTATIONS
+#: Each of these changes whose turn it is, which the model doesn't know. The tests of G5's bound must notice.
+TURN_MUTATIONS = {
+    "idle-tenant-catches-up": Mutation(
+        "broker/lua/fair_share/_fair_share.lua", "turn.count > 0 or not turn.share_by_time", "true"
+    ),
+}
+MUTATIONS |= LIFECYCLE_MUTATIONS | COMPARISON_MUTATIONS | TURN_MUTATIONS
