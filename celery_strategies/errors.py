@@ -55,10 +55,12 @@ class BacklogFullError(StrategiesError):
         self.size = size
 
     def __str__(self) -> str:
-        return (
-            f"cannot add {self.size:,} to the {self.count:,} jobs that tenant {self.tenant!r} has waiting in queue "
-            f"{self.queue!r}, because strategies_max_backlog is {self.limit:,}"
+        jobs = "job" if self.count == 1 else "jobs"
+        text = (
+            f"tenant {self.tenant!r} has {self.count:,} {jobs} waiting in queue {self.queue!r}, "
+            f"and strategies_max_backlog is {self.limit:,}"
         )
+        return text if self.size == 1 else f"{text}, so {self.size:,} more jobs do not fit"
 
     def __repr__(self) -> str:
         """Return the message too, since Celery logs an exception in this form."""

@@ -57,7 +57,7 @@ class TenantRow:
 
 
 def build_rows(
-    queues: Iterable[Queue], usage: UsageByTenant, full: Mapping[str, Collection[str]] | None = None
+    queues: Iterable[Queue], usage: UsageByTenant, full: Mapping[str, Collection[str]]
 ) -> list[TenantRow]:
     """Return the tenants that have usage or jobs, heaviest first. *full* is from :func:`find_full_backlogs`."""
     live = defaultdict[str | None, dict[str, TenantState]](dict)
@@ -65,7 +65,7 @@ def build_rows(
     for queue in queues:
         for name, tenant in queue.tenants.items():
             live[name][queue.name] = tenant
-        for name in (full or {}).get(queue.name, ()):
+        for name in full.get(queue.name, ()):
             full_backlogs[name].append(queue.name)
     names = {*live, *usage.tenants, *full_backlogs}
     rows = [

@@ -180,13 +180,6 @@ NEARLY_FULL = 0.8
 MIN_GARBAGE_KB = 250
 COLLECTION_FACTOR = 8
 
-# Floods
-
-#: A *fan-out* is a run of a job that publishes more jobs than this by its own calls.
-FAN_OUT_JOBS = 100
-#: Celery's own tasks that publish the next part of a canvas. They are no fan-outs, however large that part is.
-CANVAS_TASKS = ("celery.chord_unlock", "celery.chunks")
-
 # The bounds of one script call
 
 #: The new messages of a queue that a count reads for their tenant. Workers classify them within moments, so more are

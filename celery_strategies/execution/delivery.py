@@ -305,11 +305,11 @@ class TaskDelivery(Delivery):
 
     def on_call(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         """Handle the tracer's call of the task's function."""
-        self.hooks.on_call(args, kwargs)
-        self.progress = Progress.IN_FUNCTION
         if self.context.settings.max_backlog:
             # A retry loses the job's locks, and so starts over.
             begin_run(self.request.task, keeps_checkpoints=not self.locks)
+        self.hooks.on_call(args, kwargs)
+        self.progress = Progress.IN_FUNCTION
 
     def on_return(self, error: BaseException | None) -> None:
         """Handle the end of the task's function.

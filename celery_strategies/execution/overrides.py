@@ -11,11 +11,7 @@ from typing import Any
 
 from celery import Celery, signals
 
-from celery_strategies.broker.constants import (
-    CANVAS_TASKS,
-    FIRST_SENT_AT_PROPERTY,
-    SENT_AT_PROPERTY,
-)
+from celery_strategies.broker.constants import FIRST_SENT_AT_PROPERTY, SENT_AT_PROPERTY
 from celery_strategies.broker.idle_connections import watch_publisher
 from celery_strategies.broker.models import EarlierRuns, RunOutcome, with_sequence_header
 from celery_strategies.execution.coroutines import defer_retry
@@ -25,6 +21,7 @@ from celery_strategies.execution.failures import describe_retry
 from celery_strategies.execution.states import Progress
 from celery_strategies.execution.tasks import get_retry_cause, is_replacing
 from celery_strategies.execution.writes import repeat_backend_writes, repeat_publish
+from celery_strategies.publishing.backlog_limit import CANVAS_TASKS
 from celery_strategies.publishing.workflows import inherit_workflow
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.utils import override_item

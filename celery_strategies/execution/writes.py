@@ -24,7 +24,7 @@ from kombu.exceptions import OperationalError
 from kombu.utils.encoding import safe_repr
 
 from celery_strategies.broker.connection import is_read_only
-from celery_strategies.broker.constants import FAN_OUT_JOBS, WORKFLOW_PROPERTY
+from celery_strategies.broker.constants import WORKFLOW_PROPERTY
 from celery_strategies.broker.idle_connections import is_unsent
 from celery_strategies.broker.large_writes import (
     MAX_REJECTIONS,
@@ -44,6 +44,7 @@ from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery, held_delivery
 from celery_strategies.execution.states import Progress
 from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL
+from celery_strategies.publishing.backlog_limit import FAN_OUT_JOBS
 from celery_strategies.upstream.worker import wrap_clients
 from celery_strategies.utils import format_count
 
@@ -234,7 +235,7 @@ def _log_fan_out(delivery: TaskDelivery) -> None:
         delivery.has_met_full_redis = True
         logger.error(
             "Task %s[%s] has published %s, and Redis is full. The job gets the error, because waiting for room would "
-            "leave none for other jobs. Set strategies_max_backlog to keep one tenant from filling Redis",
+            "leave none for other jobs. A low enough strategies_max_backlog keeps one tenant from filling Redis",
             delivery.request.type,
             delivery.request.id,
             format_count(delivery.published_jobs),

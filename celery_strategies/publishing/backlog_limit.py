@@ -3,7 +3,7 @@
 Work that was accepted is never cut, so what happens at the limit depends on who publishes:
 
 * Code outside a job, such as a view, is refused.
-* A job's own calls pass, unless the job is a fan-out or can resume later. See :meth:`Run.may_refuse`.
+* A job's own calls pass, unless the job is a fan-out or can resume later. See :meth:`Run.select_refusable`.
 * Celery's calls pass: retries, later steps, callbacks, errbacks, the bodies of chords, and replacements.
 
 The limit is approximate, so that most publishes cost no call to Redis. A process counts a backlog, and may then publish
@@ -14,19 +14,18 @@ because the caller may hold the slot that the backlog needs.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial, wraps
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from celery import Celery, Task, canvas, signals
 from kombu import Producer
 from kombu.exceptions import OperationalError
 
-from celery_strategies.broker.constants import CANVAS_TASKS, FAN_OUT_JOBS, MAX_COUNTED_MESSAGES
-from celery_strategies.broker.models import Backlog
+from celery_strategies.broker.constants import MAX_COUNTED_MESSAGES
 from celery_strategies.broker.models.ids import normalize_tenant
 from celery_strategies.broker.publish import get_channel_keys, get_partition_prefixes, run_script
 from celery_strategies.errors import BacklogFullError, ImproperlyConfigured
@@ -41,6 +40,10 @@ from celery_strategies.publishing.validation import logger
 from celery_strategies.settings import Settings
 from celery_strategies.upstream.app import flush_batch, keep_connection_after, unwrap_app
 
+#: A *fan-out* is a run of a job that publishes more jobs than this by its own calls.
+FAN_OUT_JOBS = 100
+#: Celery's own tasks that publish the next part of a canvas. They are no fan-outs, however large that part is.
+CANVAS_TASKS = ("celery.chord_unlock", "celery.chunks")
 #: A process publishes at most this share of the limit between two counts of a backlog.
 ALLOWANCE_SHARE = 0.01
 #: A process, and a run of a job, forget their backlogs when they know this many.
@@ -58,8 +61,15 @@ class BacklogId(NamedTuple):
     tenant: str
 
 
+#: The number of jobs that a call adds to each limited backlog.
+Sizes: TypeAlias = Mapping[BacklogId, int]
+
+
 class Run:
     """What one run of a job has published by its own calls.
+
+    The calls between two checkpoints of a resumable job are an *item*. A retry repeats the item that was refused, so
+    only its first call can be refused. Otherwise the jobs of the earlier calls would be published twice.
 
     Args:
         can_resume: Whether a retry of the job would go on from its last checkpoint.
@@ -68,47 +78,78 @@ class Run:
     def __init__(self, *, can_resume: bool) -> None:
         self.has_ended = False
         self._can_resume = can_resume
-        self._published = Counter[BacklogId]()
-        #: None until the job reaches a checkpoint or a ``checkpointed`` loop.
-        self._since_checkpoint: Counter[BacklogId] | None = None
+        self._published: dict[BacklogId, int] = {}
+        self._has_checkpoint = False
+        self._has_begun_item = False
+        #: What the latest item has published, which the next one is expected to publish too.
+        self._last_item: dict[BacklogId, int] = {}
 
-    def may_refuse(self, backlog: BacklogId, size: int, *, is_feeding: bool) -> bool:
-        """Return whether a call that adds *size* jobs to a backlog must keep to the limit.
+    def select_refusable(self, sizes: Sizes, will_retry: Callable[[BacklogId], bool]) -> Sizes:
+        """Return the backlogs that must have room for a call, each with the number of jobs that must fit.
 
-        Jobs are counted for each backlog. So a nightly job that publishes one job for each of a thousand tenants is
-        not stopped by the tenant that is at its limit.
+        A fan-out is counted for each backlog. So a nightly job that publishes one job for each of a thousand tenants
+        is not stopped by the tenant that is at its limit.
 
         Args:
-            backlog: The backlog.
-            size: The number of new jobs.
-            is_feeding: Whether the job would be the one to wait for this backlog, if it can resume.
+            sizes: What the call publishes.
+            will_retry: Returns whether a resumable job is likely to retry if this backlog refuses it.
         """
-        # A retry repeats what the job has done since its last checkpoint, and would publish those jobs twice.
-        repeated = self._since_checkpoint[backlog] if self._since_checkpoint else 0
-        if repeated and repeated + size <= FAN_OUT_JOBS:
-            return False
-        is_fan_out = self._published[backlog] + size > FAN_OUT_JOBS
-        return is_fan_out or (self._can_resume and is_feeding)
+        if self._has_begun_item:
+            return {}
+        expected = {**dict.fromkeys(self._last_item, 1), **sizes}
+        return {
+            backlog: size
+            for backlog, size in expected.items()
+            if self._published.get(backlog, 0) + size > FAN_OUT_JOBS
+            or (self._can_resume and will_retry(backlog))
+        }
 
-    def record(self, backlog: BacklogId, size: int) -> None:
-        """Count jobs that the run has published."""
-        for counts in (self._published, self._since_checkpoint):
-            if counts is not None:
-                _remember(counts, backlog, counts[backlog] + size)
+    def record(self, sizes: Sizes) -> None:
+        """Count a call that was accepted, even if none of its jobs has a limit."""
+        for backlog, size in sizes.items():
+            _remember(self._published, backlog, self._published.get(backlog, 0) + size)
+        if not self._has_checkpoint:
+            return
+        if not self._has_begun_item:
+            self._has_begun_item = True
+            self._last_item = {}
+        for backlog, size in sizes.items():
+            _remember(self._last_item, backlog, size)
 
-    def on_checkpoint(self, *, can_resume: bool) -> None:
-        """Note that the job has saved its state, or without *can_resume* that it has deleted it."""
-        self._can_resume = can_resume
-        self._since_checkpoint = Counter()
-        if not can_resume:
-            # A retry would now start over. The mail that follows an import must not cause a second import.
-            self._published.clear()
+    def on_checkpoint(self) -> None:
+        """Note that a retry of the job would go on from here."""
+        self._can_resume = self._has_checkpoint = True
+        self._has_begun_item = False
+
+    def on_state_deleted(self) -> None:
+        """Count anew, as for an ordinary job. The mail that follows an import must not make that start over."""
+        self._can_resume = self._has_checkpoint = self._has_begun_item = False
+        self._published = {}
+        self._last_item = {}
+
+
+class _Count(NamedTuple):
+    """The size of a backlog."""
+
+    #: The jobs that are certainly the tenant's.
+    known: int
+    #: The queue's new messages that a later count may show to be the tenant's too.
+    in_doubt: int
+
+
+@dataclass
+class _Whole:
+    """Messages that are published together, such as the members of a group."""
+
+    #: The backlogs that were checked beforehand. A task class can still change its job's tenant or queue.
+    checked: Collection[BacklogId] = ()
+    #: Once one message is published, no other may be refused.
+    has_begun: bool = False
 
 
 #: Set while a task's function runs. A thread with a copy of the context keeps it for longer.
 _current_run: ContextVar[Run | None] = ContextVar("current_run", default=None)
-#: True while the parts of something that was accepted as a whole are published.
-_is_accepted = ContextVar("is_accepted", default=False)
+_current_whole: ContextVar[_Whole | None] = ContextVar("current_whole", default=None)
 
 
 def begin_run(task: Task, *, keeps_checkpoints: bool) -> None:
@@ -131,10 +172,26 @@ def end_run() -> None:
         _current_run.set(None)
 
 
-def note_checkpoint(*, can_resume: bool) -> None:
-    """Call :meth:`Run.on_checkpoint` for the current run, if any."""
-    if run := _current_run.get():
-        run.on_checkpoint(can_resume=can_resume)
+def note_checkpoint(*, has_state: bool = True) -> None:
+    """Tell the current run, if any, that its job has saved or deleted its state."""
+    run = _current_run.get()
+    if run and has_state:
+        run.on_checkpoint()
+    elif run:
+        run.on_state_deleted()
+
+
+@contextmanager
+def count_eager_run(task: Task, options: Mapping[str, Any]) -> Iterator[None]:
+    """Treat a ``Task.apply()`` outside any job, as in a management command, like a job on a stock worker."""
+    if find_parent() or any(map(options.get, ("link", "chain", "chord"))):
+        yield
+        return
+    begin_run(task, keeps_checkpoints=False)
+    try:
+        yield
+    finally:
+        end_run()
 
 
 def add_runs_to_stock_worker() -> None:
@@ -158,7 +215,7 @@ def _end_stock_run(task: Task, **_: object) -> None:
 
 def _continues_accepted_work(fields: Mapping[str, Any]) -> bool:
     """Return whether a publish passes in any case, given the headers of its message or the options of its canvas."""
-    if _is_accepted.get() or fields.get("retries") or fields.get("replaced_task_nesting"):
+    if fields.get("retries") or fields.get("replaced_task_nesting"):
         return True
     if _get_run():
         return False
@@ -200,21 +257,25 @@ class BacklogLimit:
             options: The options of Celery's task sender, with the tenant in ``headers``.
         """
         backlog = self._find_backlog(options, options["headers"])
-        if backlog is None or _continues_accepted_work(fields):
+        whole = _current_whole.get() or _Whole()
+        was_begun, whole.has_begun = whole.has_begun, True
+        if backlog in whole.checked or _continues_accepted_work(fields):
             yield
             return
+        sizes = {backlog: 1} if backlog else {}
         try:
-            self._check(producer, backlog, 1)
+            if not was_begun:
+                self._check_call(producer, sizes)
         except BacklogFullError:
-            # Celery has subscribed to the result. Dropping an AsyncResult ends that, as for any other call.
+            # Celery has already subscribed to the result. AsyncResult.__del__ unsubscribes, so create one and drop it.
             self._app.AsyncResult(fields["id"])
             raise
         yield
-        self._record(backlog, 1)
+        self._record(sizes)
 
     def admit_signatures(
         self, signatures: Iterable[Any], args: Sequence[object], options: Mapping[str, Any]
-    ) -> None:
+    ) -> _Whole:
         """Raise BacklogFullError unless all jobs that some signatures publish at once may be published.
 
         Args:
@@ -223,17 +284,17 @@ class BacklogLimit:
             options: The other arguments of ``apply_async``, such as ``kwargs`` and ``queue``.
         """
         if _continues_accepted_work(options):
-            return
+            return _Whole(has_begun=True)
         sizes = Counter(
             backlog
             for signature in signatures
             for backlog in self._predict_backlogs(signature, args, options)
         )
-        with self._app.producer_or_acquire(options.get("producer")) as producer:
-            for backlog, size in sizes.items():
-                self._check(producer, backlog, size)
-        for backlog, size in sizes.items():
-            self._record(backlog, size)
+        if sizes:
+            with self._app.producer_or_acquire(options.get("producer")) as producer:
+                self._check_call(producer, sizes)
+            self._record(sizes)
+        return _Whole(checked=sizes)
 
     def _predict_backlogs(
         self, signature: Any, args: Sequence[object], options: Mapping[str, Any]
@@ -241,6 +302,8 @@ class BacklogLimit:
         """Yield the limited backlog of each job that a signature publishes when it is called."""
         app = self._app
         signature = canvas.maybe_signature(signature, app)
+        if isinstance(signature, canvas.chunks):
+            signature = signature.group()
         options = {**signature.options, **options}
         if (members := _get_first_members(signature)) is not None:
             for member in members:
@@ -255,8 +318,7 @@ class BacklogLimit:
             for name in ("queue", "exchange", "routing_key")
             if (value := options.get(name) or getattr(task, name, None))
         }
-        route_name = options.get("route_name") or job.task
-        route = app.amqp.router.route(route, route_name, job.args, job.kwargs, task)
+        route = app.amqp.router.route(route, job.task, job.args, job.kwargs, task)
         queue = self._find_queue(route)
         if queue and self._settings.get_max_backlog(queue):
             spec = get_tenant_spec(self._settings)
@@ -293,37 +355,41 @@ class BacklogLimit:
         name = parse_tenant_name(headers.get(self._settings.fair_key_header))
         return name and normalize_tenant(name)
 
-    def _check(self, producer: Producer, backlog: BacklogId, size: int) -> None:
-        """Raise BacklogFullError if the caller may not add *size* jobs to a backlog."""
-        if self._allowances.get(backlog, 0) >= size:
-            return
-        run = _get_run()
-        if run and not run.may_refuse(backlog, size, is_feeding=self._is_feeding(backlog)):
-            return
-        limit = self._settings.get_max_backlog(backlog.queue) or 0
-        # The count must include the jobs of a Producer.batch(), which Kombu would also discard after an error.
-        flush_batch(producer)
-        counted = self._count_or_log(producer, backlog, limit - size)
-        if counted and counted.total + size > limit:
-            self._allowances.pop(backlog, None)
-            keep_connection_after(producer, BacklogFullError)
-            raise BacklogFullError(backlog.tenant, backlog.queue, counted.total, limit, size)
-        room = limit - counted.total - counted.unclassified if counted else limit
-        _remember(self._allowances, backlog, min(room, int(limit * ALLOWANCE_SHARE)))
+    def _check_call(self, producer: Producer, sizes: Sizes) -> None:
+        """Raise BacklogFullError if the caller may not publish some jobs."""
+        if run := _get_run():
+            sizes = run.select_refusable(sizes, self._will_retry)
+        for backlog, size in sizes.items():
+            if self._allowances.get(backlog, 0) < size:
+                self._check_backlog(producer, backlog, size)
 
-    def _is_feeding(self, backlog: BacklogId) -> bool:
-        """Return whether the running job belongs to the backlog's tenant, or has shown that it retries."""
+    def _will_retry(self, backlog: BacklogId) -> bool:
+        """Return whether the running job belongs to a backlog's tenant, as an import does, or has retried before."""
         headers = parent.headers if (parent := find_parent()) else {}
         return self._read_tenant(headers) == backlog.tenant or bool(headers.get("retries"))
 
-    def _record(self, backlog: BacklogId, size: int) -> None:
-        """Count jobs that were accepted."""
-        if (allowance := self._allowances.get(backlog)) is not None:
-            self._allowances[backlog] = allowance - size
-        if run := _get_run():
-            run.record(backlog, size)
+    def _check_backlog(self, producer: Producer, backlog: BacklogId, size: int) -> None:
+        """Count a backlog, and renew its allowance. Raise BacklogFullError if *size* more jobs do not fit."""
+        limit = self._settings.get_max_backlog(backlog.queue) or 0
+        # The count must include the jobs of a Producer.batch(), which Kombu would also discard after an error.
+        flush_batch(producer)
+        count = self._count_or_log(producer, backlog, limit - size)
+        if count and count.known + size > limit:
+            self._allowances.pop(backlog, None)
+            keep_connection_after(producer, BacklogFullError)
+            raise BacklogFullError(backlog.tenant, backlog.queue, count.known, limit, size)
+        room = limit - count.known - count.in_doubt if count else limit
+        _remember(self._allowances, backlog, min(room, int(limit * ALLOWANCE_SHARE)))
 
-    def _count_or_log(self, producer: Any, backlog: BacklogId, most: int) -> Backlog | None:
+    def _record(self, sizes: Sizes) -> None:
+        """Count a call that was accepted."""
+        for backlog, size in sizes.items():
+            if (allowance := self._allowances.get(backlog)) is not None:
+                self._allowances[backlog] = allowance - size
+        if run := _get_run():
+            run.record(sizes)
+
+    def _count_or_log(self, producer: Any, backlog: BacklogId, max_count: int) -> _Count | None:
         """Return the result of :meth:`_count`, or None if there is none. The publish then goes ahead."""
         # This imports redis-py, for which a process that never publishes must not pay.
         from celery_strategies.broker.connection import RedisError
@@ -335,7 +401,7 @@ class BacklogLimit:
         try:
             # Only one attempt, so that an outage meets the retry policy of the publish.
             connection.ensure_connection(max_retries=0)
-            return self._count(producer.channel, backlog, most)
+            return self._count(producer.channel, backlog, max_count)
         except (RedisError, OperationalError, OSError, ImproperlyConfigured) as error:
             message = (
                 "Publishing to %s without strategies_max_backlog, because the count has failed: %s"
@@ -343,12 +409,8 @@ class BacklogLimit:
             logger.warning(message, backlog.queue, error)
             return None
 
-    def _count(self, channel: Any, backlog: BacklogId, most: int) -> Backlog:
-        """Count a backlog closely enough to tell whether it has more than *most* jobs.
-
-        Returns:
-            The counts. Unless their ``unclassified`` is 0, a later call can count more closely.
-        """
+    def _count(self, channel: Any, backlog: BacklogId, max_count: int) -> _Count:
+        """Count a backlog closely enough to tell whether it has more than *max_count* jobs."""
         queue, tenant = backlog
         prefixes = get_partition_prefixes(channel, queue)
         used = self._settings.get_priority_steps(
@@ -361,30 +423,28 @@ class BacklogLimit:
             run = partial(run_script, channel, wait=False)
             return [run(prefix, script, *map(str, arguments)) for prefix in prefixes]
 
-        def count(max_read: int) -> Backlog:
+        def count_jobs(max_read: int = 0) -> _Count:
             header = self._settings.fair_key_header
             replies = run_in_partitions("count_backlog", tenant, header, max_read, queue, digits)
             queued, scheduled, unread, _ = map(sum, zip(*replies, strict=True))
-            return Backlog(queued, scheduled, unread)
+            return _Count(known=queued + scheduled, in_doubt=unread)
 
-        counted = count(max_read=0)
+        count = count_jobs()
         for _ in range(MAX_BATCHES):
-            if counted.total > most or counted.total + counted.unclassified <= most:
+            if not count.known <= max_count < count.known + count.in_doubt:
                 break
             # Reading the new messages would cost as much as classifying them, and the next count would read them again.
             if not any(run_in_partitions("classify_for_producer", queue, BATCH_SIZE, digits)):
-                if counted.total + MAX_COUNTED_MESSAGES * len(prefixes) > most:
-                    counted = count(max_read=MAX_COUNTED_MESSAGES)
-                return counted._replace(unclassified=0)
-            counted = count(max_read=0)
-        return counted
+                if count.known + MAX_COUNTED_MESSAGES * len(prefixes) > max_count:
+                    count = count_jobs(max_read=MAX_COUNTED_MESSAGES)
+                return _Count(count.known, in_doubt=0)  # Counting again would show no more.
+            count = count_jobs()
+        return count
 
 
 def _get_first_members(signature: canvas.Signature[Any]) -> Iterable[Any] | None:
     """Return the parts of a canvas that are published when it is called, or None for a single job."""
     parts: Any = signature.kwargs
-    if isinstance(signature, canvas.chunks):
-        return [signature.group()]
     if signature.subtask_type == "chain":
         return parts["tasks"][:1]
     if signature.subtask_type == "group":
@@ -396,16 +456,21 @@ def _get_first_members(signature: canvas.Signature[Any]) -> Iterable[Any] | None
 
 
 @contextmanager
-def _accept_all() -> Iterator[None]:
-    """Let everything pass that the block publishes."""
-    token = _is_accepted.set(True)
+def _publish_as(whole: _Whole) -> Iterator[None]:
+    """Make the messages that the block publishes the parts of a whole."""
+    token = _current_whole.set(whole)
     try:
         yield
     finally:
-        _is_accepted.reset(token)
+        _current_whole.reset(token)
 
 
-def admit_whole(
+def accept_all() -> AbstractContextManager[None]:
+    """Return a context manager in which nothing is refused."""
+    return _publish_as(_Whole(has_begun=True))
+
+
+def admit_all_or_none(
     app: Celery,
     signatures: Iterable[Any],
     args: Sequence[object] | None = None,
@@ -418,11 +483,10 @@ def admit_whole(
     app = unwrap_app(app)
     sender = None if app.conf.task_always_eager else app.amqp.send_task_message
     limit = getattr(sender, "backlog_limit", None)
-    if not isinstance(limit, BacklogLimit):
+    if not isinstance(limit, BacklogLimit) or _current_whole.get():
         return nullcontext()
     given = {name: value for name, value in (options or {}).items() if value is not None}
-    limit.admit_signatures(signatures, args or (), given)
-    return _accept_all()
+    return _publish_as(limit.admit_signatures(signatures, args or (), given))
 
 
 def wrap_group_apply_async(apply_async: Callable[..., object]) -> Callable[..., object]:
@@ -432,7 +496,9 @@ def wrap_group_apply_async(apply_async: Callable[..., object]) -> Callable[..., 
     def apply_all_or_none(
         group: Any, /, args: Any = None, kwargs: Any = None, *rest: object, **options: Any
     ) -> object:
-        with admit_whole(group.app, [group], args, {**group.options, **options, "kwargs": kwargs}):
+        with admit_all_or_none(
+            group.app, [group], args, {**group.options, **options, "kwargs": kwargs}
+        ):
             return apply_async(group, args, kwargs, *rest, **options)
 
     return apply_all_or_none
@@ -445,7 +511,7 @@ def wrap_chord_run(run: Callable[..., object]) -> Callable[..., object]:
     def run_all_or_none(
         chord: Any, /, header: Any, body: Any, partial_args: Any, *rest: object, **options: Any
     ) -> object:
-        with admit_whole(chord.app, [header], partial_args, {**chord.options, **options}):
+        with admit_all_or_none(header.app, [header], partial_args, {**chord.options, **options}):
             return run(chord, header, body, partial_args, *rest, **options)
 
     return run_all_or_none
@@ -456,7 +522,7 @@ def wrap_call_errbacks(call_errbacks: Callable[..., object]) -> Callable[..., ob
 
     @wraps(call_errbacks)
     def call_and_accept(*args: object, **options: object) -> object:
-        with _accept_all():
+        with accept_all():
             return call_errbacks(*args, **options)
 
     return call_and_accept

@@ -15,7 +15,7 @@ from celery.canvas import Signature
 from celery.result import AsyncResult
 
 from celery_strategies.broker.publish import Batch, push_messages
-from celery_strategies.publishing.backlog_limit import admit_whole
+from celery_strategies.publishing.backlog_limit import admit_all_or_none
 from celery_strategies.upstream.app import capture_messages
 
 #: As many as Celery's default ``broker_pool_limit`` lets publish at once.
@@ -67,7 +67,7 @@ def publish_batch(signatures: Sequence[Signature]) -> list[AsyncResult]:
         return []
     app = signatures[0].app
     messages: Batch = defaultdict(list)
-    with admit_whole(app, signatures), app.producer_pool.acquire(block=True) as producer:
+    with admit_all_or_none(app, signatures), app.producer_pool.acquire(block=True) as producer:
         channel = producer.channel
         previous = current_batch.set(messages)
         try:

@@ -19,6 +19,7 @@ from celery.app.routes import MapRoute, Router
 from celery.exceptions import QueueNotFound
 from kombu.utils.functional import maybe_list
 
+from celery_strategies.publishing.backlog_limit import count_eager_run
 from celery_strategies.publishing.blocks import HiddenBlocks
 from celery_strategies.publishing.errbacks import PARENT_OPTION
 from celery_strategies.publishing.parents import JobScope, RunningJob
@@ -101,7 +102,8 @@ def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
         headers = {settings.tenant_header: None, **options["headers"]}
         current.ended[headers[settings.tenant_header]] = headers
         # What the job itself calls is not a step.
-        with _enter(None), HiddenBlocks(), JobScope(RunningJob(app, options["headers"])):
+        scope = JobScope(RunningJob(app, options["headers"]))
+        with _enter(None), HiddenBlocks(), count_eager_run(task, options), scope:
             return apply(task, **options)
 
     return apply_with_headers

@@ -157,7 +157,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
                 self._delivery.set_hard_deadline(self._timeout)
                 self._state = serialized or self._state
                 if serialized:
-                    note_checkpoint(can_resume=serialized != NO_STATE)
+                    note_checkpoint(has_state=serialized != NO_STATE)
                 if serialized and serialized == self._loaded_state:
                     self._catch_up_time = self._get_elapsed()
                 self.progress = self.progress if progress is None else progress
@@ -170,7 +170,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
     def begin_loop(self, loop: Loop) -> tuple[Any, Loop]:
         """Also begin the time slice of a job that resumes, which has so far only repeated its setup."""
         position, loop = super().begin_loop(loop)
-        note_checkpoint(can_resume=True)
+        note_checkpoint()
         if position is not None and self._time_slice:
             self._catch_up_time = self._get_elapsed()
         return position, loop
@@ -183,7 +183,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
         """
         if self.loop and not self._is_closed:
             super().end_loop()
-            note_checkpoint(can_resume=False)
+            note_checkpoint(has_state=False)
             return Reply(self._start_call(can_resume=False))
         return DONE
 
@@ -347,6 +347,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
 
     def on_call(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         self.arguments = args, kwargs
+        if self._has_initial_state:
+            note_checkpoint()
 
     def on_return(self, error: BaseException | None) -> None:
         """Show an interruption to the tracer as ``Ignore``. It then stores nothing, and monitors see no failure."""

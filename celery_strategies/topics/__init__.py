@@ -15,7 +15,7 @@ from celery import Celery, Task, bootsteps
 from celery.result import AsyncResult
 
 from celery_strategies.errors import invalid_setting
-from celery_strategies.publishing.backlog_limit import admit_whole
+from celery_strategies.publishing.backlog_limit import admit_all_or_none
 from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.tenant import call_resolver, mark_unresolved
 from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict
@@ -124,7 +124,7 @@ class EventBus:
             for task_name, subscription in self._sync_subscriptions().items()
             if any(matches_topic(pattern, topic) for pattern in subscription.patterns)
         ]
-        with admit_whole(self.app, signatures, options={**options, "headers": headers}):
+        with admit_all_or_none(self.app, signatures, options={**options, "headers": headers}):
             return [
                 signature.apply_async(queue=signature.options["queue"], headers=headers, **options)
                 for signature in signatures

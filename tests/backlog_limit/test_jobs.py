@@ -32,13 +32,16 @@ def row(app):
 def run_import(clock, make_worker, count, log):
     """Run an import and its rows in turns. Return the rows that have run, and the longest backlog of ``acme``."""
 
-    def run(seconds=12):
+    def run(seconds=12, rows_per_second=500):
         feeder, reader = make_worker("jobs"), make_worker("rows")
         peak = 0
         for _ in range(seconds):
             feeder.drain()
             peak = max(peak, count("rows", "acme"))
-            reader.drain()
+            reader.run_sidecar()
+            for _ in range(rows_per_second):
+                if not reader.step():
+                    break
             clock.advance(1)
         return log.read(), peak
 
@@ -69,6 +72,12 @@ def test_a_job_is_refused_if_it_is_a_fan_out_or_resumable(
     app.tasks[task].delay("acme", size)
     make_worker().drain()
     assert log.read() == [expected]
+
+
+@pytest.mark.parametrize(("size", "expected"), [(100, "published 100"), (101, "refused after 100")])
+def test_a_task_that_a_script_applies_counts_as_a_job(app, fill, log, size, expected):
+    app.tasks["publish"].apply(["acme", size])
+    assert (log.read(), fill("acme")) == ([expected], 0)
 
 
 def test_a_fan_out_fills_the_backlog_up_to_the_limit(app, make_worker, log):
@@ -162,12 +171,39 @@ def test_an_import_with_its_own_checkpoints_repeats_no_row(app, row, run_import)
     @app.task(name="pages", shared=False, **FEEDS)
     def publish_pages(account):
         for start in range(last_checkpoint() or 0, 20, 2):
-            checkpoint(start)
             row.delay(account, start)
             row.delay(account, start + 1)
+            checkpoint(start + 2)
+
+    app.conf.strategies_max_backlog = 2
+    publish_pages.delay("acme")
+    assert run_import(20, rows_per_second=1) == (numbers(20), 3)
+
+
+def test_an_import_whose_items_exceed_the_limit_repeats_no_row(app, row, run_import):
+    @app.task(name="pages", shared=False, **FEEDS)
+    def publish_pages(account):
+        for page in checkpointed(range(2)):
+            for number in range(120):
+                row.delay(account, 120 * page + number)
 
     publish_pages.delay("acme")
-    assert run_import() == (numbers(20), 4)
+    assert run_import(3) == (numbers(240), 120)
+
+
+@pytest.mark.parametrize("limits", [{"rows": 3}, {"rows": 3, "audit": 100}])
+def test_an_import_that_publishes_to_another_queue_first_repeats_neither_job(
+    app, row, run_import, count, limits
+):
+    @app.task(name="audited", shared=False, **FEEDS)
+    def audit_and_publish(account):
+        for number in checkpointed(range(20)):
+            row.apply_async([account], queue="audit")
+            row.delay(account, number)
+
+    app.conf.strategies_max_backlog = limits
+    audit_and_publish.delay("acme")
+    assert (*run_import(), count("audit")) == (numbers(20), 3, 20)
 
 
 def test_a_job_that_follows_the_loop_does_not_make_the_import_start_over(app, row, run_import):

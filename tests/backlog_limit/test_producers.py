@@ -10,6 +10,7 @@ import tracemalloc
 import kombu
 import pytest
 from celery import beat, chain, chord, group, signals
+from celery.canvas import Signature
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
@@ -55,8 +56,7 @@ def test_a_tenant_is_refused_at_its_limit_and_others_are_not(row, fill, count):
     error = caught.value
     assert (error.tenant, error.queue, error.count, error.limit) == ("acme", "rows", 3, 3)
     assert str(error) == (
-        "cannot add 1 to the 3 jobs that tenant 'acme' has waiting in queue 'rows', "
-        "because strategies_max_backlog is 3"
+        "tenant 'acme' has 3 jobs waiting in queue 'rows', and strategies_max_backlog is 3"
     )
     assert (fill("bolt"), fill("acme", queue="jobs"), count("rows")) == (3, 3, 6)
 
@@ -240,6 +240,16 @@ def test_a_whole_is_refused_or_passes_by_its_size(row, count, call):
     assert count("rows", "acme") == 3
 
 
+@pytest.mark.parametrize("call", [Signature.delay, lambda chunks: asyncio.run(publish(chunks))])
+def test_chunks_count_in_the_queue_to_which_celery_sends_them(row, fill, count, call):
+    """Celery ignores the route of the task."""
+    fill("acme")
+    call(row.chunks([("acme",)] * 4, 2))
+    with pytest.raises(BacklogFullError):
+        call(row.chunks([("acme",)] * 4, 2))
+    assert count("jobs", "acme") == 2
+
+
 def test_each_tenant_of_a_group_is_counted_alone(row, count):
     group(row.s(f"shop {number // 3}") for number in range(30)).delay()
     assert count("rows") == 30
@@ -252,6 +262,21 @@ def test_a_group_is_counted_in_the_queue_of_its_route(app, fill, count):
         group([app.signature("step", ["acme", "a"])]).delay()
     group([app.signature("step", ["acme", "a"])]).apply_async(queue="jobs")
     assert (count("rows"), count("jobs")) == (3, 1)
+
+
+def test_a_group_whose_tenant_a_task_class_adds_is_refused_only_at_its_first_member(app, count):
+    class TenantTask(app.Task):
+        def apply_async(self, *args, **options):
+            return super().apply_async(*args, **options, headers={"fair_key": "acme"})
+
+    @app.task(name="row 2", base=TenantTask, shared=False)
+    def hidden():
+        pass
+
+    group([hidden.s()] * 5).delay()
+    with pytest.raises(BacklogFullError):
+        group([hidden.s()] * 5).delay()
+    assert count("rows", "acme") == 5
 
 
 def test_a_group_that_was_accepted_is_not_cut_by_another_producer(app, row, redis, count):
@@ -284,7 +309,7 @@ def test_beat_logs_the_error_and_skips_the_run(app, fill, count, caplog):
         scheduler.apply_entry(
             beat.ScheduleEntry("nightly", "row", schedule=60, args=[account], app=app)
         )
-    assert "Couldn't apply scheduled task nightly: cannot add 1 to the 3 jobs" in caplog.text
+    assert "Couldn't apply scheduled task nightly: tenant 'acme' has 3 jobs" in caplog.text
     assert (count("rows", "acme"), count("rows", "bolt")) == (3, 1)
 
 

@@ -10,7 +10,7 @@ from celery.canvas import Signature
 from kombu.serialization import register
 
 from celery_strategies import BacklogFullError
-from celery_strategies.publishing import backlog_limit
+from celery_strategies.publishing.backlog_limit import accept_all
 from tests.checker.configuration import TIME_LIMIT, WEIGHTS, Configuration
 from tests.checker.events import Job, Journal
 from tests.support import signing
@@ -51,7 +51,7 @@ def publish(journal: Journal, signature: Signature) -> Any:
         return signature.apply_async()
     except BacklogFullError as error:
         journal.record("backlog full", text=error.tenant)
-    with backlog_limit._accept_all():
+    with accept_all():
         return signature.apply_async()
 
 

@@ -153,7 +153,7 @@ def test_a_fan_out_gets_the_error_of_a_full_redis(
 ):
     waits = flood(count, lambda _: app.send_task("note", [1]), size)
     assert (waits, calls) == ((0, [True]) if is_fan_out else (1, []))
-    assert caplog.text.count("Set strategies_max_backlog") == is_fan_out
+    assert caplog.text.count("strategies_max_backlog") == is_fan_out
 
 
 @pytest.mark.parametrize("way", ["retry", "replacement", "callback", "errback"])

@@ -347,10 +347,10 @@ def _find_largest_backlog(store: PartitionStore, queue: Queue) -> tuple[str | No
 
 
 def _suggest_max_backlog(
-    app: Celery, settings: Settings, queue: str, fitting: float
+    app: Celery, settings: Settings, queue: str, jobs_that_fit: float
 ) -> tuple[str, ...]:
-    """Return the lines that limit a queue's backlogs, of which one with *fitting* jobs has nearly filled Redis."""
-    number = max(1, int(fitting * SUGGESTED_SHARE))
+    """Return the lines that limit a queue's backlogs, given how many of its jobs Redis can hold."""
+    number = max(1, int(jobs_that_fit * SUGGESTED_SHARE))
     number -= number % 10 ** (len(str(number)) - 1)  # 2,340 becomes 2,000.
     if (settings.get_max_backlog(queue) or math.inf) <= number:
         return ()

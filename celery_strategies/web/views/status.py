@@ -34,7 +34,7 @@ def overview() -> Response:
     # Groups are not tenants, and each runs only one job at a time.
     has_tenants = any(queue.has_tenants and not queue.options.ordered for queue in queues)
     charts = Charts(snapshot)
-    tenants = build_rows(snapshot.select_tenant_queues(), charts.whole) if has_tenants else []
+    tenants = build_rows(snapshot.select_tenant_queues(), charts.whole, {}) if has_tenants else []
     return render(
         "overview.html",
         tenants=build_summary(tenants, charts.colors) if has_tenants else None,

@@ -22,6 +22,7 @@ local MAX_SHRINKING_BYTES = 5000
 local MAX_SHARE_FOR_LARGE = 0.95
 -- Beside a cache, messages that would double are classified until the records take this share of `maxmemory`.
 local MAX_SHARE_FROM_CACHE = 0.1
+-- About how much memory one job's record takes.
 local RECORD_BYTES = 450
 
 -- Return the result of plans.read(). Loads that module only for a tenant's message that has the header.
@@ -146,7 +147,7 @@ local function from_end(n)
   return ('-%d'):format(n)
 end
 
--- Return whether a cache can give way to more records. The bound keeps a backlog that doubles from taking all its room.
+-- Return whether Redis can evict cached keys for more records. A backlog that doubles must not evict the whole cache.
 local function can_take_from_cache()
   if this_call.can_take_from_cache == nil then
     this_call.can_take_from_cache = memory.evicts_cache()
