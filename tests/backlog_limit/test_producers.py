@@ -379,13 +379,20 @@ def test_a_failed_count_is_logged_and_the_job_is_published(app, start_redis, fil
     assert caplog.text.count("Publishing to rows without strategies_max_backlog") == 1
 
 
-def test_an_outage_raises_what_it_does_without_the_limit(app, row, monkeypatch):
+def test_a_count_leaves_an_outage_to_the_retry_policy_of_the_publish(app, row, monkeypatch):
     app.conf.broker_url = "redis://127.0.0.1:1/0"
-    waits = []
-    monkeypatch.setattr("kombu.utils.functional.sleep", waits.append)
+    events = []
+
+    def note_publish(**_):
+        events.append("publish")
+
+    monkeypatch.setattr("kombu.utils.functional.sleep", lambda _: events.append("wait"))
+    app.conf.broker_connection_timeout = 0.1
+    signals.before_task_publish.connect(note_publish)
     with pytest.raises(OperationalError):
         row.delay("acme")
-    assert sum(waits) < 2
+    signals.before_task_publish.disconnect(note_publish)
+    assert events[:2] == ["publish", "wait"]
 
 
 def test_a_full_redis_raises_its_own_error_for_a_tenant_with_room(app, start_redis, fill, row):
