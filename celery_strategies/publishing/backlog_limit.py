@@ -72,60 +72,74 @@ class Run:
     only its first call can be refused. Otherwise the jobs of the earlier calls would be published twice.
 
     Args:
-        can_resume: Whether a retry of the job would go on from its last checkpoint.
+        is_resumable: Whether a retry of the job would go on from its last checkpoint.
     """
 
-    def __init__(self, *, can_resume: bool) -> None:
+    def __init__(self, *, is_resumable: bool) -> None:
         self.has_ended = False
-        self._can_resume = can_resume
+        self._is_resumable = is_resumable
         self._published: dict[BacklogId, int] = {}
-        self._has_checkpoint = False
-        self._has_begun_item = False
+        #: Whether the job's calls belong to items, and whether this run has finished one.
+        self._has_items = self._has_progressed = False
+        #: Whether a retry would repeat a call that has been accepted.
+        self._would_repeat = False
         #: What the latest item has published, which the next one is expected to publish too.
         self._last_item: dict[BacklogId, int] = {}
 
-    def select_refusable(self, sizes: Sizes, will_retry: Callable[[BacklogId], bool]) -> Sizes:
+    def select_refusable(self, sizes: Sizes, tenant: str | None, *, is_retry: bool) -> Sizes:
         """Return the backlogs that must have room for a call, each with the number of jobs that must fit.
-
-        A fan-out is counted for each backlog. So a nightly job that publishes one job for each of a thousand tenants
-        is not stopped by the tenant that is at its limit.
 
         Args:
             sizes: What the call publishes.
-            will_retry: Returns whether a resumable job is likely to retry if this backlog refuses it.
+            tenant: The job's own tenant.
+            is_retry: Whether the job has retried.
         """
-        if self._has_begun_item:
+        if self._would_repeat:
             return {}
         expected = {**dict.fromkeys(self._last_item, 1), **sizes}
         return {
             backlog: size
             for backlog, size in expected.items()
-            if self._published.get(backlog, 0) + size > FAN_OUT_JOBS
-            or (self._can_resume and will_retry(backlog))
+            if self._is_fan_out(backlog, size)
+            or self._is_import(backlog, tenant, is_retry=is_retry)
         }
+
+    def _is_fan_out(self, backlog: BacklogId, size: int) -> bool:
+        """Count each backlog alone, so that one tenant cannot stop a nightly job that publishes for all of them."""
+        return self._published.get(backlog, 0) + size > FAN_OUT_JOBS
+
+    def _is_import(self, backlog: BacklogId, tenant: str | None, *, is_retry: bool) -> bool:
+        """Return whether a resumable job feeds a backlog. The mail at the end of a long export does not."""
+        if not self._is_resumable:
+            return False
+        if is_retry and not self._published:  # It has probably been waiting for this backlog.
+            return True
+        is_first_call_after_work = self._has_progressed and backlog not in self._published
+        return backlog.tenant == tenant and not is_first_call_after_work
 
     def record(self, sizes: Sizes) -> None:
         """Count a call that was accepted, even if none of its jobs has a limit."""
-        for backlog, size in sizes.items():
-            _remember(self._published, backlog, self._published.get(backlog, 0) + size)
-        if not self._has_checkpoint:
-            return
-        if not self._has_begun_item:
-            self._has_begun_item = True
+        if self._has_items and not self._would_repeat:
+            self._would_repeat = True
             self._last_item = {}
         for backlog, size in sizes.items():
-            _remember(self._last_item, backlog, size)
+            _remember(self._published, backlog, self._published.get(backlog, 0) + size)
+            if self._has_items:
+                _remember(self._last_item, backlog, size)
+
+    def on_first_item(self) -> None:
+        """Note that the job begins a loop, or goes on from the checkpoint of an earlier run."""
+        self._has_items = True
+        self._would_repeat = False
 
     def on_checkpoint(self) -> None:
         """Note that a retry of the job would go on from here."""
-        self._can_resume = self._has_checkpoint = True
-        self._has_begun_item = False
+        self._has_items = self._has_progressed = True
+        self._would_repeat = False
 
     def on_state_deleted(self) -> None:
-        """Count anew, as for an ordinary job. The mail that follows an import must not make that start over."""
-        self._can_resume = self._has_checkpoint = self._has_begun_item = False
-        self._published = {}
-        self._last_item = {}
+        """Note that a retry would start over. The mail that follows an import must not cause a second import."""
+        self._would_repeat = True
 
 
 class _Count(NamedTuple):
@@ -162,7 +176,7 @@ def begin_run(task: Task, *, keeps_checkpoints: bool) -> None:
     """
     is_resumable = getattr(task, "resumable", False)
     if task.name not in CANVAS_TASKS and (keeps_checkpoints or not is_resumable):
-        _current_run.set(Run(can_resume=is_resumable))
+        _current_run.set(Run(is_resumable=is_resumable))
 
 
 def end_run() -> None:
@@ -172,13 +186,10 @@ def end_run() -> None:
         _current_run.set(None)
 
 
-def note_checkpoint(*, has_state: bool = True) -> None:
-    """Tell the current run, if any, that its job has saved or deleted its state."""
+def get_run() -> Run | None:
+    """Return the run whose function the caller is in, if any."""
     run = _current_run.get()
-    if run and has_state:
-        run.on_checkpoint()
-    elif run:
-        run.on_state_deleted()
+    return run if run and not run.has_ended else None
 
 
 @contextmanager
@@ -217,16 +228,10 @@ def _continues_accepted_work(fields: Mapping[str, Any]) -> bool:
     """Return whether a publish passes in any case, given the headers of its message or the options of its canvas."""
     if fields.get("retries") or fields.get("replaced_task_nesting"):
         return True
-    if _get_run():
+    if get_run():
         return False
     parent = find_parent()
     return parent is not None and not parent.has_ended
-
-
-def _get_run() -> Run | None:
-    """Return the run whose function the caller is in, if any."""
-    run = _current_run.get()
-    return run if run and not run.has_ended else None
 
 
 def _remember(numbers: dict[BacklogId, int], backlog: BacklogId, number: int) -> None:
@@ -357,16 +362,13 @@ class BacklogLimit:
 
     def _check_call(self, producer: Producer, sizes: Sizes) -> None:
         """Raise BacklogFullError if the caller may not publish some jobs."""
-        if run := _get_run():
-            sizes = run.select_refusable(sizes, self._will_retry)
+        if run := get_run():
+            headers = parent.headers if (parent := find_parent()) else {}
+            is_retry = bool(headers.get("retries"))
+            sizes = run.select_refusable(sizes, self._read_tenant(headers), is_retry=is_retry)
         for backlog, size in sizes.items():
             if self._allowances.get(backlog, 0) < size:
                 self._check_backlog(producer, backlog, size)
-
-    def _will_retry(self, backlog: BacklogId) -> bool:
-        """Return whether the running job belongs to a backlog's tenant, as an import does, or has retried before."""
-        headers = parent.headers if (parent := find_parent()) else {}
-        return self._read_tenant(headers) == backlog.tenant or bool(headers.get("retries"))
 
     def _check_backlog(self, producer: Producer, backlog: BacklogId, size: int) -> None:
         """Count a backlog, and renew its allowance. Raise BacklogFullError if *size* more jobs do not fit."""
@@ -386,7 +388,7 @@ class BacklogLimit:
         for backlog, size in sizes.items():
             if (allowance := self._allowances.get(backlog)) is not None:
                 self._allowances[backlog] = allowance - size
-        if run := _get_run():
+        if run := get_run():
             run.record(sizes)
 
     def _count_or_log(self, producer: Any, backlog: BacklogId, max_count: int) -> _Count | None:
@@ -489,17 +491,17 @@ def admit_all_or_none(
     return _publish_as(limit.admit_signatures(signatures, args or (), given))
 
 
-def wrap_group_apply_async(apply_async: Callable[..., object]) -> Callable[..., object]:
-    """Return a ``group.apply_async`` that publishes all members or none."""
+def wrap_canvas_apply_async(apply_async: Callable[..., object]) -> Callable[..., object]:
+    """Return an ``apply_async`` that refuses a group or a chain before Celery publishes or subscribes to any part."""
 
     @wraps(apply_async)
     def apply_all_or_none(
-        group: Any, /, args: Any = None, kwargs: Any = None, *rest: object, **options: Any
+        whole: Any, /, args: Any = None, kwargs: Any = None, *rest: object, **options: Any
     ) -> object:
         with admit_all_or_none(
-            group.app, [group], args, {**group.options, **options, "kwargs": kwargs}
+            whole.app, [whole], args, {**whole.options, **options, "kwargs": kwargs}
         ):
-            return apply_async(group, args, kwargs, *rest, **options)
+            return apply_async(whole, args, kwargs, *rest, **options)
 
     return apply_all_or_none
 

@@ -56,7 +56,7 @@ from celery_strategies.execution.shield import shielded
 from celery_strategies.execution.states import CancelState, Progress, TraceResult
 from celery_strategies.execution.tasks import wrap_once
 from celery_strategies.ipc.table import Phase
-from celery_strategies.publishing.backlog_limit import note_checkpoint
+from celery_strategies.publishing.backlog_limit import get_run
 from celery_strategies.resumable.checkpointer import NO_STATE, Checkpointer, Loop
 from celery_strategies.resumable.models import Checkpoint, Competition, Verdict
 from celery_strategies.resumable.options import get_checkpoint_timeout, get_time_slice
@@ -156,8 +156,11 @@ class JobCheckpointer(Checkpointer, RunHooks):
             if not self._is_closed:
                 self._delivery.set_hard_deadline(self._timeout)
                 self._state = serialized or self._state
-                if serialized:
-                    note_checkpoint(has_state=serialized != NO_STATE)
+                if serialized and (run := get_run()):
+                    if serialized == NO_STATE:
+                        run.on_state_deleted()
+                    else:
+                        run.on_checkpoint()
                 if serialized and serialized == self._loaded_state:
                     self._catch_up_time = self._get_elapsed()
                 self.progress = self.progress if progress is None else progress
@@ -170,7 +173,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
     def begin_loop(self, loop: Loop) -> tuple[Any, Loop]:
         """Also begin the time slice of a job that resumes, which has so far only repeated its setup."""
         position, loop = super().begin_loop(loop)
-        note_checkpoint()
+        if run := get_run():
+            run.on_first_item()
         if position is not None and self._time_slice:
             self._catch_up_time = self._get_elapsed()
         return position, loop
@@ -183,7 +187,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
         """
         if self.loop and not self._is_closed:
             super().end_loop()
-            note_checkpoint(has_state=False)
+            if run := get_run():
+                run.on_state_deleted()
             return Reply(self._start_call(can_resume=False))
         return DONE
 
@@ -347,8 +352,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
 
     def on_call(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         self.arguments = args, kwargs
-        if self._has_initial_state:
-            note_checkpoint()
+        if self._has_initial_state and (run := get_run()):
+            run.on_first_item()
 
     def on_return(self, error: BaseException | None) -> None:
         """Show an interruption to the tracer as ``Ignore``. It then stores nothing, and monitors see no failure."""

@@ -100,10 +100,15 @@ PATCHES = {
         Patch("celery.canvas:_chord", "apply", "publishing.eager:wrap_canvas_apply"),
         # The sender sees a chord's members one by one, and so cannot tell whether they have the same tenant.
         Patch("celery.canvas:_chord", "run", "publishing.chords:wrap_chord_run"),
-        # The sender sees one message at a time, so it cannot refuse a whole group or chord, or recognize an errback.
-        # Without strategies_max_backlog, these three only call the original.
+        # The sender sees one message at a time, so it cannot refuse a whole canvas, or recognize an errback.
+        # Without strategies_max_backlog, these four only call the original.
         Patch(
-            "celery.canvas:group", "apply_async", "publishing.backlog_limit:wrap_group_apply_async"
+            "celery.canvas:group", "apply_async", "publishing.backlog_limit:wrap_canvas_apply_async"
+        ),
+        Patch(
+            "celery.canvas:_chain",
+            "apply_async",
+            "publishing.backlog_limit:wrap_canvas_apply_async",
         ),
         Patch("celery.canvas:_chord", "run", "publishing.backlog_limit:wrap_chord_run"),
         Patch(

@@ -126,6 +126,20 @@ def test_a_tenant_at_its_limit_does_not_stop_a_job_that_serves_all_tenants(
     assert count("rows") == 6 + len(accounts)
 
 
+def test_a_job_that_serves_all_tenants_is_not_stopped_because_it_has_retried(
+    app, row, fill, make_worker, count
+):
+    @app.task(name="nightly", resumable=True, shared=False)
+    def nightly(accounts):
+        for account in checkpointed(accounts):
+            row.delay(account)
+
+    fill("bolt")
+    nightly.apply_async([["acme", "bolt", "cord"]], retries=1)
+    make_worker().drain()
+    assert count("rows") == 6
+
+
 def test_the_calls_of_an_ordinary_job_cost_no_count(app, make_worker, log, monkeypatch):
     app.tasks["publish"].delay("acme", 50)
     counts = []
@@ -206,27 +220,46 @@ def test_an_import_that_publishes_to_another_queue_first_repeats_neither_job(
     assert (*run_import(), count("audit")) == (numbers(20), 3, 20)
 
 
-def test_a_job_that_follows_the_loop_does_not_make_the_import_start_over(app, row, run_import):
+def test_the_jobs_that_follow_the_loop_do_not_make_the_import_start_over(app, row, run_import):
     app.conf.strategies_max_backlog = 120
 
     @app.task(name="and report", shared=False, **FEEDS)
     def import_and_report(account):
         for number in checkpointed(range(240)):
             row.delay(account, number)
-        row.delay(account, "report")
+        for _ in range(110):
+            row.delay(account, "report")
 
     import_and_report.delay("acme")
-    assert run_import(5) == ([*numbers(240), "report"], 121)
+    assert run_import(5) == ([*numbers(240), *["report"] * 110], 230)
 
 
-def test_an_import_without_a_tenant_of_its_own_exceeds_the_limit_only_once(app, row, run_import):
+def test_an_import_without_a_tenant_of_its_own_exceeds_the_limit_by_at_most_a_fan_out(
+    app, row, run_import
+):
     @app.task(name="anonymous", shared=False, **FEEDS)
     def start_import():
-        for number in checkpointed(range(130)):
+        for number in checkpointed(range(230)):
             row.delay("acme", number)
 
     start_import.delay()
-    assert run_import(5) == (numbers(112), 100)
+    assert run_import(5, rows_per_second=1) == (numbers(5), 100)
+
+
+@pytest.mark.parametrize("ending", ["checkpoint", "break"])
+def test_an_export_can_send_its_mail_at_the_limit(app, row, fill, make_worker, count, ending):
+    @app.task(name="export", resumable=True, shared=False)
+    def export(account):
+        if ending == "checkpoint":
+            checkpoint(1)
+        else:
+            next(number for number in checkpointed(range(5)) if number == 2)
+        row.delay(account, "mail")
+
+    fill("acme")
+    export.delay("acme")
+    make_worker().drain()
+    assert count("rows") == 4
 
 
 @pytest.mark.parametrize(

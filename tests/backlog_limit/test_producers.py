@@ -159,6 +159,7 @@ CALLS = {
     "unique": lambda app: define(app, unique()).delay("acme"),
     "debounced": lambda app: define(app, debounce(wait=5)).delay("acme"),
     "chain": lambda app: chain(step(app), step(app)).delay(),
+    "chain to a group": lambda app: chain(step(app), group(step(app), step(app))).delay(),
     "group": lambda app: group(step(app, "bolt"), step(app, queue="jobs"), step(app)).delay(),
     "chord": lambda app: chord([step(app, "bolt"), step(app)], step(app)).delay(),
     "publish": lambda app: asyncio.run(publish(group(step(app, "bolt")), step(app))),

@@ -107,7 +107,7 @@ print(*find_changes())
 
 
 @pytest.mark.slow
-def test_a_prefork_worker_has_the_listed_patches_and_at_most_eleven(start, redis):
+def test_a_prefork_worker_has_the_listed_patches_and_at_most_twelve(start, redis):
     project = """
 import redis
 from tests.support.changes import find_changes
@@ -151,7 +151,7 @@ async def other(): ...
         # See reset_after_fork.
         child = {path for path in child if not path.endswith("<lock>")}
         assert child == get_listed(When.IMPORT, *in_main, *in_child)
-        assert len(child) <= 11
+        assert len(child) <= 12
 
 
 @pytest.mark.slow
