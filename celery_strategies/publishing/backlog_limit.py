@@ -19,6 +19,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial, wraps
+from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
 
 from celery import Celery, Task, canvas, signals
@@ -27,6 +28,7 @@ from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.constants import MAX_COUNTED_MESSAGES
 from celery_strategies.broker.models.ids import normalize_tenant
+from celery_strategies.broker.models.messages import get_section
 from celery_strategies.broker.publish import get_channel_keys, get_partition_prefixes, run_script
 from celery_strategies.errors import BacklogFullError, ImproperlyConfigured
 from celery_strategies.publishing.parents import find_parent
@@ -279,7 +281,7 @@ class BacklogLimit:
         self._record(sizes)
 
     def admit_signatures(
-        self, signatures: Iterable[Any], args: Sequence[object], options: Mapping[str, Any]
+        self, signatures: Sequence[Any], args: Sequence[object], options: Mapping[str, Any]
     ) -> _Whole:
         """Raise BacklogFullError unless all jobs that some signatures publish at once may be published.
 
@@ -288,7 +290,7 @@ class BacklogLimit:
             args: The positional arguments with which they are called.
             options: The other arguments of ``apply_async``, such as ``kwargs`` and ``queue``.
         """
-        if _continues_accepted_work(options):
+        if _continues_accepted_work(options) or any(map(_is_replacement, signatures)):
             return _Whole(has_begun=True)
         sizes = Counter(
             backlog
@@ -444,11 +446,19 @@ class BacklogLimit:
         return count
 
 
+def _is_replacement(signature: Mapping[str, Any]) -> bool:
+    """Return whether ``Task.replace()`` publishes a signature. It may have chained the job's later steps to it."""
+    if get_section(signature, "options").get("replaced_task_nesting"):
+        return True
+    steps = signature["kwargs"]["tasks"] if signature.get("subtask_type") == "chain" else ()
+    return any(map(_is_replacement, islice(steps, 1)))
+
+
 def _get_first_members(signature: canvas.Signature[Any]) -> Iterable[Any] | None:
     """Return the parts of a canvas that are published when it is called, or None for a single job."""
     parts: Any = signature.kwargs
     if signature.subtask_type == "chain":
-        return parts["tasks"][:1]
+        return islice(parts["tasks"], 1)
     if signature.subtask_type == "group":
         return parts["tasks"]
     if signature.subtask_type == "chord":
@@ -474,7 +484,7 @@ def accept_all() -> AbstractContextManager[None]:
 
 def admit_all_or_none(
     app: Celery,
-    signatures: Iterable[Any],
+    signatures: Sequence[Any],
     args: Sequence[object] | None = None,
     options: Mapping[str, Any] | None = None,
 ) -> AbstractContextManager[None]:

@@ -313,6 +313,7 @@ def build_workflows(app, rows):
         step("retried", "retry", rows),
         step("replaced", step("replacement"), rows),
         step("replaced", wide("wide replacement"), rows),
+        step("replaced step", step("its replacement"), rows) | step("next"),
     ]
     names = [
         "first",
@@ -326,6 +327,7 @@ def build_workflows(app, rows):
         "alerted",
         "replacement",
     ]
+    names += ["replaced step", "its replacement", "next"]
     names += ["chained", "retried", "replaced"] * 2 + [
         "member",
         "wide body",

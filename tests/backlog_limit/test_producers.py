@@ -220,6 +220,9 @@ WHOLES = {
     "of chains": lambda row, size: group([row.s("acme") | row.si("acme")] * size).delay(),
     "of a chord": lambda row, size: group([chord([row.s("acme")] * size, row.si("acme"))]).delay(),
     "in a chain": lambda row, size: chain(group([row.s("acme")] * size), row.si("acme")).delay(),
+    "in a lazy chain": lambda row, size: chain(
+        iter([dict(group([row.s("acme")] * size)), row.si("acme")]), app=row.app
+    ).delay(),
     "chord": lambda row, size: chord(row.s("acme") for _ in range(size))(row.si("acme")),
     "partial args": lambda row, size: group([row.s()] * size).delay("acme"),
     "partial kwargs": lambda row, size: group([row.s()] * size).delay(account="acme"),
