@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from heapq import nlargest
 from itertools import starmap
+from typing import TypeAlias
 
 from celery import Celery
 
@@ -28,6 +29,9 @@ SAMPLE_SIZE = 100
 #: How many of a queue's largest backlogs are compared with ``strategies_max_backlog``.
 MAX_COMPARED = 100
 
+#: The number of jobs in each backlog that has reached ``strategies_max_backlog``, by queue and tenant.
+FullBacklogs: TypeAlias = dict[str, dict[str, int]]
+
 
 @dataclass(frozen=True)
 class TenantRow:
@@ -37,8 +41,8 @@ class TenantRow:
     name: str | None
     usage: Usage | None
     queues: dict[str, TenantState]
-    #: The queues in which its backlog has reached ``strategies_max_backlog``.
-    full_backlogs: Sequence[str] = ()
+    #: Its waiting and scheduled jobs in each queue in which those have reached ``strategies_max_backlog``.
+    full_backlogs: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def wait(self) -> Wait | None:
@@ -57,16 +61,16 @@ class TenantRow:
 
 
 def build_rows(
-    queues: Iterable[Queue], usage: UsageByTenant, full: Mapping[str, Collection[str]]
+    queues: Iterable[Queue], usage: UsageByTenant, full: FullBacklogs
 ) -> list[TenantRow]:
-    """Return the tenants that have usage or jobs, heaviest first. *full* is from :func:`find_full_backlogs`."""
+    """Return the tenants that have usage or jobs, heaviest first."""
     live = defaultdict[str | None, dict[str, TenantState]](dict)
-    full_backlogs = defaultdict[str | None, list[str]](list)
+    full_backlogs = defaultdict[str | None, dict[str, int]](dict)
     for queue in queues:
         for name, tenant in queue.tenants.items():
             live[name][queue.name] = tenant
-        for name in full.get(queue.name, ()):
-            full_backlogs[name].append(queue.name)
+        for name, count in full.get(queue.name, {}).items():
+            full_backlogs[name][queue.name] = count
     names = {*live, *usage.tenants, *full_backlogs}
     rows = [
         TenantRow(name, usage.tenants.get(name), live[name], full_backlogs[name]) for name in names
@@ -74,9 +78,7 @@ def build_rows(
     return sorted(rows, key=lambda row: row.sort_key)
 
 
-def find_full_backlogs(
-    app: Celery, store: PartitionStore, snapshot: Snapshot
-) -> dict[str, list[str]]:
+def find_full_backlogs(app: Celery, store: PartitionStore, snapshot: Snapshot) -> FullBacklogs:
     """Return the tenants that are at ``strategies_max_backlog``, by queue."""
     settings = read_settings(app.conf)[0]
     full = {}
@@ -97,7 +99,7 @@ def find_full_backlogs(
     return full
 
 
-def _find_full_tenants(parts: list[tuple[PartitionStore, Queue]], limit: float) -> list[str]:
+def _find_full_tenants(parts: list[tuple[PartitionStore, Queue]], limit: float) -> dict[str, int]:
     """Return the tenants that have at least *limit* jobs waiting in the partitions of a queue.
 
     A snapshot does not say whose the scheduled and the unclassified jobs are. So this samples those, and then counts
@@ -110,11 +112,12 @@ def _find_full_tenants(parts: list[tuple[PartitionStore, Queue]], limit: float) 
         return store.count_backlog(queue.name, priorities, tenant, header).total
 
     estimates = sum(starmap(estimate_backlogs, parts), Counter[str]())
-    return [
-        tenant
+    counts = {
+        tenant: sum(count(*part, tenant) for part in parts)
         for tenant, estimate in estimates.most_common(MAX_COMPARED)
-        if estimate >= limit / 2 and sum(count(*part, tenant) for part in parts) >= limit
-    ]
+        if estimate >= limit / 2
+    }
+    return {tenant: number for tenant, number in counts.items() if number >= limit}
 
 
 def estimate_backlogs(store: PartitionStore, queue: Queue) -> Counter[str]:

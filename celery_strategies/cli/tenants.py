@@ -139,9 +139,10 @@ def _format_jobs(row: TenantRow) -> tuple[Cell, ...]:
 
 def _format_notes(row: TenantRow) -> str | None:
     """Return what keeps a tenant's jobs from starting, and its new jobs from being published."""
-    queues = ", ".join(row.full_backlogs)
-    full = queues and f"backlog full in {queues}"
-    return "; ".join(filter(None, (_format_by_queue(row, _format_pause), full))) or None
+    notes = [_format_by_queue(row, _format_pause)]
+    for queue, count in row.full_backlogs.items():
+        notes.append(f"backlog full in {queue} ({format_count(count)})")
+    return "; ".join(filter(None, notes)) or None
 
 
 def _format_limits(tenant: TenantState) -> str | None:

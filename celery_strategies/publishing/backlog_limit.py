@@ -446,7 +446,7 @@ class BacklogLimit:
         return count
 
 
-def _is_replacement(signature: Mapping[str, Any]) -> bool:
+def _is_replacement(signature: dict[str, Any]) -> bool:
     """Return whether ``Task.replace()`` publishes a signature. It may have chained the job's later steps to it."""
     if get_section(signature, "options").get("replaced_task_nesting"):
         return True

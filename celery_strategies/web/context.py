@@ -15,7 +15,7 @@ from celery_strategies.admin.checks.doctor import Checker
 from celery_strategies.admin.formatting import format_time
 from celery_strategies.admin.internal import Finding
 from celery_strategies.admin.snapshot import Snapshot
-from celery_strategies.admin.tenants import find_full_backlogs
+from celery_strategies.admin.tenants import FullBacklogs, find_full_backlogs
 from celery_strategies.upstream.app import unwrap_created_app
 from celery_strategies.web.cache import Cache
 
@@ -51,7 +51,7 @@ class Dashboard:
         snapshot = self.cache(Dashboard.read_snapshot).get()
         return self.checker.run(snapshot) if snapshot else None
 
-    def find_full_backlogs(self) -> dict[str, list[str]] | None:
+    def find_full_backlogs(self) -> FullBacklogs | None:
         """Return the tenants that are at ``strategies_max_backlog``, by queue."""
         snapshot = self.cache(Dashboard.read_snapshot).get()
         return find_full_backlogs(self.app, self.reader.store, snapshot) if snapshot else None

@@ -23,9 +23,9 @@ def test_tenants_marks_a_backlog_that_is_full(fill, make_worker, command, state)
         worker.run_sidecar()
     [line] = [line for line in command("tenants").splitlines() if "backlog full" in line]
     assert line.startswith("acme ")
-    assert line.endswith("backlog full in rows")
+    assert line.endswith("backlog full in rows (3 jobs)")
     marks = {row["name"]: row["full_backlogs"] for row in json.loads(command("tenants --json"))}
-    assert {name: queues for name, queues in marks.items() if queues} == {"acme": ["rows"]}
+    assert {name: queues for name, queues in marks.items() if queues} == {"acme": {"rows": 3}}
     assert "backlog full" not in command("tenants --queue jobs")
 
 
@@ -49,7 +49,20 @@ def test_doctor_suggests_a_limit_when_a_tenant_has_filled_redis(
     fill("acme", "x" * 3000, most=700, **options)
     if "countdown" in options:
         worker.drain()
+    server.client.setrange("cache", 2_000_000, "x")
     server.client.config_set("maxmemory", server.client.info("memory")["used_memory"] + 200_000)
     [finding] = [each for each in run_checks(app) if "largest backlog" in each.message]
     assert finding.hint == "celery strategies jobs cancel --queue rows --tenant acme"
     assert finding.config[1:] == ((f"app.conf.strategies_max_backlog = {value}",) if value else ())
+
+
+def test_the_suggested_limit_takes_at_most_a_tenth_of_the_memory(
+    app, start_redis, fill, make_worker
+):
+    server = start_redis()
+    app.conf.update(broker_url=server.url, strategies_max_backlog=None)
+    make_worker("rows")
+    fill("acme", "x" * 30_000, most=400)
+    server.client.config_set("maxmemory", 18_000_000)
+    [finding] = [each for each in run_checks(app) if "largest backlog" in each.message]
+    assert finding.config[1] == "app.conf.strategies_max_backlog = 40"  # Each message takes 41 kB.

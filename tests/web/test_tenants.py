@@ -65,9 +65,9 @@ def test_the_pages_of_tenants_mark_a_full_backlog(app, client, send, make_worker
     send("a b", tenant="bolt", countdown=3600)
     make_worker().drain()
     text = client.read("tenants")
-    assert (text.count("backlog full"), "acme backlog full in jobs" in text) == (1, True)
-    assert "jobs backlog full" in client.read("tenant?name=acme")
-    assert "backlog full" not in client.read("tenant?name=bolt")
+    assert (text.count("backlog full"), "acme backlog full in jobs (3 jobs)" in text) == (1, True)
+    assert "The backlog in jobs is full, with 3 jobs" in client.read("tenant?name=acme")
+    assert "is full" not in client.read("tenant?name=bolt")
 
 
 def test_no_limit_offers_to_resume_one_queue_during_a_pause_in_all(crowd, client, command):

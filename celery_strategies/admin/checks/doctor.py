@@ -62,8 +62,10 @@ WORKER_CONNECTIONS = 9
 MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers or slots"
 #: A backlog is blamed for a nearly full server if it takes this part of the used memory.
 MIN_BACKLOG_SHARE = 0.1
-#: The suggested ``strategies_max_backlog``, as a part of the backlog that has filled Redis. Several tenants can flood.
-SUGGESTED_SHARE = 0.25
+#: The suggested ``strategies_max_backlog`` lets a tenant take at most these shares of ``maxmemory``, and of the backlog
+#: that has filled Redis. Several tenants can flood at once, and other data needs room too.
+SUGGESTED_MEMORY_SHARE = 0.1
+SUGGESTED_BACKLOG_SHARE = 0.25
 #: About how many bytes a small job takes.
 SMALL_JOB_BYTES = 1000
 #: Seconds for which the replies of stock workers are remembered.
@@ -314,7 +316,11 @@ def _check_full_server(
         hint = build_command("jobs cancel", queue=queue.name, tenant=tenant)
         config: tuple[str, ...] = ()
         if tenant and not queue.options.ordered:  # The setting does not apply to groups.
-            config = _suggest_max_backlog(app, settings, queue.name, count / max(1, share))
+            job_bytes = sizes[queue.name] / _count_waiting(queue)
+            number = min(
+                SUGGESTED_MEMORY_SHARE * maxmemory / job_bytes, SUGGESTED_BACKLOG_SHARE * count
+            )
+            config = _suggest_max_backlog(app, settings, queue.name, max(1, int(number)))
         yield Finding(
             "memory", message, hint, is_error=False, config=config, jobs=_count_waiting(queue)
         )
@@ -347,10 +353,9 @@ def _find_largest_backlog(store: PartitionStore, queue: Queue) -> tuple[str | No
 
 
 def _suggest_max_backlog(
-    app: Celery, settings: Settings, queue: str, jobs_that_fit: float
+    app: Celery, settings: Settings, queue: str, number: int
 ) -> tuple[str, ...]:
-    """Return the lines that limit a queue's backlogs, given how many of its jobs Redis can hold."""
-    number = max(1, int(jobs_that_fit * SUGGESTED_SHARE))
+    """Return the lines that limit a queue's backlogs to about *number* jobs, unless the limit is that low already."""
     number -= number % 10 ** (len(str(number)) - 1)  # 2,340 becomes 2,000.
     if (settings.get_max_backlog(queue) or math.inf) <= number:
         return ()

@@ -6,7 +6,7 @@ from flask import Blueprint, Response, g, request
 
 from celery_strategies.admin.checks.crowding import find_crowding
 from celery_strategies.admin.internal import Finding, normalize_tenant
-from celery_strategies.admin.tenants import TenantRow, build_rows
+from celery_strategies.admin.tenants import FullBacklogs, TenantRow, build_rows
 from celery_strategies.web import columns
 from celery_strategies.web.charts import Charts
 from celery_strategies.web.context import Dashboard, get_dashboard, get_snapshot
@@ -44,12 +44,12 @@ def show_tenant() -> Response:
             g.snapshot = snapshot = client.get_snapshot(tenant=name)
     queues = snapshot.select_tenant_queues()
     live = {queue.name: queue.tenants[name] for queue in queues if name in queue.tenants}
-    full = [queue for queue, tenants in _get_full_backlogs().items() if name in tenants]
+    full = {queue: counts[name] for queue, counts in _get_full_backlogs().items() if name in counts}
     row = TenantRow(name, charts.whole.tenants.get(name), live, full)
     return render("tenant.html", queues=queues, row=row, charts=charts, findings=findings)
 
 
-def _get_full_backlogs() -> dict[str, list[str]]:
+def _get_full_backlogs() -> FullBacklogs:
     return get_dashboard().cache(Dashboard.find_full_backlogs).get() or {}
 
 
