@@ -129,8 +129,12 @@ class Run:
             if self._has_items:
                 _remember(self._last_item, backlog, size)
 
-    def on_first_item(self) -> None:
-        """Note that the job begins a loop, or goes on from the checkpoint of an earlier run."""
+    def on_state_read(self) -> None:
+        """Note that the job has checkpoints of its own, so that its first item has begun."""
+        self._has_items = True
+
+    def on_loop(self) -> None:
+        """Note that the job begins a ``checkpointed`` loop."""
         self._has_items = True
         self._would_repeat = False
 

@@ -170,11 +170,17 @@ class JobCheckpointer(Checkpointer, RunHooks):
         self._interrupt_if_told(can_resume)
         return DONE
 
+    def load(self) -> Any:
+        """Also tell the backlog limit that the job works in items."""
+        if self.is_resumable and (run := get_run()):
+            run.on_state_read()
+        return super().load()
+
     def begin_loop(self, loop: Loop) -> tuple[Any, Loop]:
         """Also begin the time slice of a job that resumes, which has so far only repeated its setup."""
         position, loop = super().begin_loop(loop)
         if run := get_run():
-            run.on_first_item()
+            run.on_loop()
         if position is not None and self._time_slice:
             self._catch_up_time = self._get_elapsed()
         return position, loop
@@ -352,8 +358,6 @@ class JobCheckpointer(Checkpointer, RunHooks):
 
     def on_call(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         self.arguments = args, kwargs
-        if self._has_initial_state and (run := get_run()):
-            run.on_first_item()
 
     def on_return(self, error: BaseException | None) -> None:
         """Show an interruption to the tracer as ``Ignore``. It then stores nothing, and monitors see no failure."""

@@ -189,9 +189,9 @@ def test_an_import_with_its_own_checkpoints_repeats_no_row(app, row, run_import)
             row.delay(account, start + 1)
             checkpoint(start + 2)
 
-    app.conf.strategies_max_backlog = 2
+    app.conf.strategies_max_backlog = 1
     publish_pages.delay("acme")
-    assert run_import(20, rows_per_second=1) == (numbers(20), 3)
+    assert run_import(20, rows_per_second=1) == (numbers(20), 2)
 
 
 def test_an_import_whose_items_exceed_the_limit_repeats_no_row(app, row, run_import):
