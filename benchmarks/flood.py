@@ -5,7 +5,7 @@ import   one tenant imports 100,000 rows through a Redis of 25 MB, on stock Cele
          once, no call of the other tenants is refused, and Redis stays under 80% full.
 publish  a publishing loop with and without the limit, a refused call, and the overshoot of eight producers
 
-Everything takes about six minutes.
+On two cores, the import can take over ten minutes.
 """
 
 from __future__ import annotations
@@ -231,6 +231,6 @@ def run(args: argparse.Namespace) -> None:
     sections = {}
     for name in args.names or NAMES:
         sections[f"flood-{name}"] = section = f"{parts[name]()}\n\n{describe_machine()}"
-        print(section, end="\n\n")
+        print(section, end="\n\n", flush=True)
     if args.write:
         write_sections(sections)
