@@ -5,7 +5,7 @@ import   one tenant imports 100,000 rows through a Redis of 25 MB, on stock Cele
          once, no call of the other tenants is refused, and Redis stays under 80% full.
 publish  a publishing loop with and without the limit, a refused call, and the overshoot of eight producers
 
-On two cores, the import can take over ten minutes.
+The two imports take about ten minutes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 
 from benchmarks.tables import describe_machine, format_table, write_sections
-from benchmarks.workers import run_redis, run_worker
+from benchmarks.workers import exit_on_sigterm, run_redis, run_worker
 from tests.support.redis_server import RedisServer
 
 NAMES = ("import", "publish")
@@ -51,8 +51,9 @@ ROUNDS = 15
 
 def run_in_new_process(function: Callable[..., Any], *arguments: object) -> Any:
     """Call a function in a process that has not imported the package, which would patch stock Celery."""
-    with ProcessPoolExecutor(1, get_context("spawn")) as executor:
-        return executor.submit(function, *arguments).result()
+    # Unlike an executor, a pool terminates its process if this one is interrupted.
+    with get_context("spawn").Pool(1, exit_on_sigterm) as pool:
+        return pool.apply(function, arguments)
 
 
 @contextmanager
@@ -84,12 +85,11 @@ def measure_import(contender: str, rows: int) -> dict[str, float]:
     with ExitStack() as stack:
         server, records = (stack.enter_context(run_redis()) for _ in range(2))
         server.client.config_set("maxmemory", MAXMEMORY)
-        server.client.config_set(
-            "slowlog-max-len", 128
-        )  # As by default. The log counts as used memory.
+        # The slow log counts as used memory, so it gets its default length.
+        server.client.config_set("slowlog-max-len", 128)
         settings = {**settings, "records_url": records.url}
         os.environ.update(BENCHMARK_REDIS=server.url, BENCHMARK_SETTINGS=json.dumps(settings))
-        from benchmarks.flood_jobs import RUNS_KEY, WAITS_KEY, app, send_mail
+        from benchmarks.flood_jobs import RETRIES_KEY, RUNS_KEY, WAITS_KEY, app, send_mail
 
         def start_worker() -> Any:
             options = {"pool": pool, "app": "benchmarks.flood_jobs", **settings}
@@ -122,6 +122,7 @@ def measure_import(contender: str, rows: int) -> dict[str, float]:
         return {
             "rows that ran": len(runs),
             "rows that ran twice": sum(count > 1 for count in runs),
+            "retries of the import": int(records.client.get(RETRIES_KEY) or 0),
             "calls of other tenants": len(accepted),
             "of those, refused": accepted.count(False),
             "accepted, but never run": sum(accepted) - len(waits),
@@ -139,6 +140,10 @@ def compare_imports(rows: int) -> str:
     faults = ("rows that ran twice", "of those, refused", "accepted, but never run")
     if ours["rows that ran"] < rows or ours["peak memory, %"] >= 80 or any(map(ours.get, faults)):
         sys.exit(f"{table}\ncelery-strategies has not got through the import")
+    if not ours["retries of the import"]:
+        sys.exit(
+            f"{table}\nThe import has never reached the limit, so this run says nothing about it"
+        )
     return table
 
 
@@ -194,13 +199,14 @@ def measure_loops(server: RedisServer) -> dict[str, str]:
     count_accepted(publishers[LIMIT], "limited", ROUNDS)
     refusals = (measure(LIMIT, "limited", 100) / measure(None, "other", 100) for _ in range(ROUNDS))
     refusal = median(refusals)
-    firsts = [
-        sum(measure(limit, f"new {limit} {number}", 1) for number in range(1000))
-        for limit in publishers
+    first_turns = [
+        [measure(limit, f"new {limit} {number}", 1) for limit in publishers]
+        for number in range(1000)
     ]
+    first_unlimited, first_limited = map(sum, zip(*first_turns, strict=True))
     return {
         "Speed of one tenant's loop, relative to no limit": f"{unlimited / limited:.2f}",
-        "Speed of a loop with a new tenant in each call": f"{firsts[0] / firsts[1]:.2f}",
+        "Speed of a loop with a new tenant in each call": f"{first_unlimited / first_limited:.2f}",
         "Time of a refused call, relative to a publish": f"{refusal:.2f}",
     }
 

@@ -12,15 +12,18 @@ import time
 import redis
 from celery import Celery, signals
 
-#: The keys of the server that records the runs: a count for each row, and a list with the waits of the other jobs.
-RUNS_KEY, WAITS_KEY = "runs", "waits"
-JOB_SECONDS = 0.01
+#: The keys of the server that records the runs: a count for each row, a list with the waits of the other jobs, and the
+#: number of the import's retries.
+RUNS_KEY, WAITS_KEY, RETRIES_KEY = "runs", "waits", "retries"
+#: The workers must be slower than the loop that publishes the rows, or no backlog would form.
+JOB_SECONDS = 0.05
 
 settings = json.loads(os.environ["BENCHMARK_SETTINGS"])
 records = redis.Redis.from_url(settings.pop("records_url"))
 app = Celery("flood", broker=os.environ["BENCHMARK_REDIS"])
 app.conf.update(settings, task_routes={"import_row": {"queue": "imports"}})
 signals.worker_ready.connect(lambda **_: print("The worker is ready"), weak=False)
+signals.task_retry.connect(lambda **_: records.incr(RETRIES_KEY), weak=False)
 
 
 @app.task(name="import_row")

@@ -6,8 +6,8 @@ Each starts its own Redis and workers, and needs Linux and a machine that does n
 from __future__ import annotations
 
 import argparse
-import signal
 import sys
+from importlib import import_module
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -15,40 +15,33 @@ sys.path[:1] = [str(ROOT), str(ROOT / "example_project")]
 
 from tools import environment  # noqa: E402
 
+#: The modules of the benchmarks. They can be imported only after their requirements are installed.
+BENCHMARKS = (
+    "connections",
+    "cost",
+    "distance",
+    "fairness",
+    "flood",
+    "idle",
+    "memory",
+    "scale",
+    "small_plan",
+    "soak",
+)
+
 
 def main() -> None:
     """Install what the benchmarks need, and run one."""
     environment.activate(group="benchmarks")
-    from benchmarks import (
-        connections,
-        cost,
-        distance,
-        fairness,
-        flood,
-        idle,
-        memory,
-        scale,
-        small_plan,
-        soak,
-    )
+    from benchmarks.workers import exit_on_sigterm
 
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Run the cleanup on SIGTERM too.
+    exit_on_sigterm()
     parser = argparse.ArgumentParser(description=__doc__)
     commands = parser.add_subparsers(required=True)
-    for module in (
-        connections,
-        cost,
-        distance,
-        fairness,
-        flood,
-        idle,
-        memory,
-        scale,
-        small_plan,
-        soak,
-    ):
+    for name in BENCHMARKS:
+        module = import_module(f"benchmarks.{name}")
         command = commands.add_parser(
-            module.__name__.removeprefix("benchmarks.").replace("_", "-"),
+            name.replace("_", "-"),
             help=module.__doc__.splitlines()[0],
             description=module.__doc__,
             formatter_class=argparse.RawTextHelpFormatter,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import sys
 import tempfile
 import uuid
@@ -18,6 +19,11 @@ from tests.support.waiting import wait_until
 ROOT = Path(__file__).resolve().parent.parent
 #: The Redis hash with the start time of each job of a replayed log, by its number.
 STARTS_KEY = "benchmark:starts"
+
+
+def exit_on_sigterm() -> None:
+    """Make a SIGTERM unwind the stack, so that this process stops its servers and workers."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 
 
 @contextmanager
@@ -46,18 +52,7 @@ def run_worker(
     The worker imports ``celery_strategies`` from the directory *source*.
     """
     name = uuid.uuid4().hex
-    command = [
-        sys.executable,
-        "-m",
-        "celery",
-        "-A",
-        app,
-        "worker",
-        "-n",
-        name,
-        "-P",
-        pool,
-    ]
+    command = [sys.executable, "-m", "celery", "-A", app, "worker", "-n", name, "-P", pool]
     command += ["-c", str(slots), "--without-mingle", "--without-gossip", *options]
     env = {**os.environ, "BENCHMARK_REDIS": server.url, "BENCHMARK_SETTINGS": json.dumps(settings)}
     env |= {"PYTHONPATH": str(ROOT), "BENCHMARK_STARTS_KEY": STARTS_KEY}
