@@ -21,8 +21,7 @@ from celery_strategies.execution.failures import describe_retry
 from celery_strategies.execution.states import Progress
 from celery_strategies.execution.tasks import get_retry_cause, is_replacing
 from celery_strategies.execution.writes import repeat_backend_writes, repeat_publish
-from celery_strategies.publishing.backlog_limit import CANVAS_TASKS
-from celery_strategies.publishing.workflows import inherit_workflow
+from celery_strategies.publishing.workflows import CANVAS_TASKS, inherit_workflow
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.utils import override_item
 

@@ -3,7 +3,7 @@
 Work that was accepted is never cut, so what happens at the limit depends on who publishes:
 
 * Code outside a job, such as a view, is refused.
-* A job's own calls pass, unless the job is a fan-out or can resume later. See :meth:`Run.select_refusable`.
+* A job's own calls pass, unless the job is a fan-out or can resume later. See :meth:`Run.begin_call`.
 * Celery's calls pass: retries, later steps, callbacks, errbacks, the bodies of chords, and replacements.
 
 The limit is approximate, so that most publishes cost no call to Redis. A process counts a backlog, and may then publish
@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from functools import partial, wraps
 from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
@@ -39,13 +40,13 @@ from celery_strategies.publishing.tenant import (
     resolve_headers,
 )
 from celery_strategies.publishing.validation import logger
+from celery_strategies.publishing.workflows import CANVAS_TASKS
 from celery_strategies.settings import Settings
 from celery_strategies.upstream.app import flush_batch, keep_connection_after, unwrap_app
 
-#: A *fan-out* is a run of a job that publishes more jobs than this by its own calls.
+#: A *fan-out* is a run of a job that has published this many jobs by its own calls. The limit counts them for each
+#: backlog. A full Redis concerns all backlogs, so ``execution/writes.py`` counts them in total.
 FAN_OUT_JOBS = 100
-#: Celery's own tasks that publish the next part of a canvas. They are no fan-outs, however large that part is.
-CANVAS_TASKS = ("celery.chord_unlock", "celery.chunks")
 #: A process publishes at most this share of the limit between two counts of a backlog.
 ALLOWANCE_SHARE = 0.01
 #: A process, and a run of a job, forget their backlogs when they know this many.
@@ -67,6 +68,17 @@ class BacklogId(NamedTuple):
 Sizes: TypeAlias = Mapping[BacklogId, int]
 
 
+class _Stage(Enum):
+    """Where a run is among its items."""
+
+    #: The job has not used a checkpoint yet, so nothing is known about its retries.
+    NO_ITEMS = auto()
+    #: A retry would go on from here.
+    ITEM_START = auto()
+    #: A retry would repeat a call that has been accepted, because the item has begun or the job would start over.
+    WOULD_REPEAT = auto()
+
+
 class Run:
     """What one run of a job has published by its own calls.
 
@@ -80,28 +92,32 @@ class Run:
     def __init__(self, *, is_resumable: bool) -> None:
         self.has_ended = False
         self._is_resumable = is_resumable
+        self._stage = _Stage.NO_ITEMS
+        #: Whether this run has finished an item.
+        self._has_progressed = False
         self._published: dict[BacklogId, int] = {}
-        #: Whether the job's calls belong to items, and whether this run has finished one.
-        self._has_items = self._has_progressed = False
-        #: Whether a retry would repeat a call that has been accepted.
-        self._would_repeat = False
-        #: What the latest item has published, which the next one is expected to publish too.
+        #: The backlogs to which the latest item has added. The next item is expected to add one job to each.
         self._last_item: dict[BacklogId, int] = {}
 
-    def select_refusable(self, sizes: Sizes, tenant: str | None, *, is_retry: bool) -> Sizes:
+    def begin_call(self, sizes: Sizes, tenant: str | None, *, is_retry: bool) -> Sizes:
         """Return the backlogs that must have room for a call, each with the number of jobs that must fit.
+
+        The first call of an item also stands for the item's later calls. For example, an import may publish an audit
+        job before each row. The audit job is then refused if the tenant's backlog of rows is full.
 
         Args:
             sizes: What the call publishes.
             tenant: The job's own tenant.
             is_retry: Whether the job has retried.
         """
-        if self._would_repeat:
+        if self._stage is _Stage.WOULD_REPEAT:
             return {}
-        expected = {**dict.fromkeys(self._last_item, 1), **sizes}
+        tenants: set[str | None] = {backlog.tenant for backlog in sizes} or {tenant}
+        later = {backlog: 1 for backlog in self._last_item if backlog.tenant in tenants}
+        self._last_item = {}
         return {
             backlog: size
-            for backlog, size in expected.items()
+            for backlog, size in {**later, **sizes}.items()
             if self._is_fan_out(backlog, size)
             or self._is_import(backlog, tenant, is_retry=is_retry)
         }
@@ -112,40 +128,38 @@ class Run:
 
     def _is_import(self, backlog: BacklogId, tenant: str | None, *, is_retry: bool) -> bool:
         """Return whether a resumable job feeds a backlog. The mail at the end of a long export does not."""
-        if not self._is_resumable:
-            return False
-        if is_retry and not self._published:  # It has probably been waiting for this backlog.
-            return True
         is_first_call_after_work = self._has_progressed and backlog not in self._published
-        return backlog.tenant == tenant and not is_first_call_after_work
+        if not self._is_resumable or is_first_call_after_work:
+            return False
+        # A retry that begins with this call has probably been waiting for the backlog.
+        return backlog.tenant == tenant or (is_retry and not self._published)
 
     def record(self, sizes: Sizes) -> None:
         """Count a call that was accepted, even if none of its jobs has a limit."""
-        if self._has_items and not self._would_repeat:
-            self._would_repeat = True
-            self._last_item = {}
+        if self._stage is _Stage.ITEM_START:
+            self._stage = _Stage.WOULD_REPEAT
         for backlog, size in sizes.items():
             _remember(self._published, backlog, self._published.get(backlog, 0) + size)
-            if self._has_items:
-                _remember(self._last_item, backlog, size)
+            if self._stage is not _Stage.NO_ITEMS:
+                _remember(self._last_item, backlog, 1)
 
     def on_state_read(self) -> None:
         """Note that the job has checkpoints of its own, so that its first item has begun."""
-        self._has_items = True
+        if self._stage is _Stage.NO_ITEMS:
+            self._stage = _Stage.ITEM_START
 
     def on_loop(self) -> None:
         """Note that the job begins a ``checkpointed`` loop."""
-        self._has_items = True
-        self._would_repeat = False
+        self._stage = _Stage.ITEM_START
 
     def on_checkpoint(self) -> None:
-        """Note that a retry of the job would go on from here."""
-        self._has_items = self._has_progressed = True
-        self._would_repeat = False
+        """Note that the job has finished an item."""
+        self._stage = _Stage.ITEM_START
+        self._has_progressed = True
 
     def on_state_deleted(self) -> None:
         """Note that a retry would start over. The mail that follows an import must not cause a second import."""
-        self._would_repeat = True
+        self._stage = _Stage.WOULD_REPEAT
 
 
 class _Count(NamedTuple):
@@ -158,8 +172,8 @@ class _Count(NamedTuple):
 
 
 @dataclass
-class _Whole:
-    """Messages that are published together, such as the members of a group."""
+class _Call:
+    """The messages of one call, which are refused together, such as the members of a group."""
 
     #: The backlogs that were checked beforehand. A task class can still change its job's tenant or queue.
     checked: Collection[BacklogId] = ()
@@ -169,7 +183,7 @@ class _Whole:
 
 #: Set while a task's function runs. A thread with a copy of the context keeps it for longer.
 _current_run: ContextVar[Run | None] = ContextVar("current_run", default=None)
-_current_whole: ContextVar[_Whole | None] = ContextVar("current_whole", default=None)
+_current_call: ContextVar[_Call | None] = ContextVar("current_call", default=None)
 
 
 def begin_run(task: Task, *, keeps_checkpoints: bool) -> None:
@@ -200,15 +214,22 @@ def get_run() -> Run | None:
 
 @contextmanager
 def count_eager_run(task: Task, options: Mapping[str, Any]) -> Iterator[None]:
-    """Treat a ``Task.apply()`` outside any job, as in a management command, like a job on a stock worker."""
-    if find_parent() or any(map(options.get, ("link", "chain", "chord"))):
+    """Treat a ``Task.apply()`` outside any job, as in a management command, like a job on a stock worker.
+
+    Inside a job, the task's calls count as that job's. A resumable task is the exception, because its retry would have
+    no checkpoint.
+    """
+    is_part = find_parent() or any(map(options.get, ("link", "chain", "chord")))
+    if is_part and not getattr(task, "resumable", False):
         yield
         return
+    token = _current_run.set(None)
     begin_run(task, keeps_checkpoints=False)
     try:
         yield
     finally:
         end_run()
+        _current_run.reset(token)
 
 
 def add_runs_to_stock_worker() -> None:
@@ -234,10 +255,12 @@ def _continues_accepted_work(fields: Mapping[str, Any]) -> bool:
     """Return whether a publish passes in any case, given the headers of its message or the options of its canvas."""
     if fields.get("retries") or fields.get("replaced_task_nesting"):
         return True
-    if get_run():
-        return False
     parent = find_parent()
-    return parent is not None and not parent.has_ended
+    if parent is None or parent.has_ended:
+        return False
+    # Task.add_to_chord() has already raised the size of the job's chord, which would then never end.
+    group = fields.get("group") or fields.get("group_id")
+    return not get_run() or (group is not None and group == parent.headers.get("group"))
 
 
 def _remember(numbers: dict[BacklogId, int], backlog: BacklogId, number: int) -> None:
@@ -268,9 +291,9 @@ class BacklogLimit:
             options: The options of Celery's task sender, with the tenant in ``headers``.
         """
         backlog = self._find_backlog(options, options["headers"])
-        whole = _current_whole.get() or _Whole()
-        was_begun, whole.has_begun = whole.has_begun, True
-        if backlog in whole.checked or _continues_accepted_work(fields):
+        call = _current_call.get() or _Call()
+        was_begun, call.has_begun = call.has_begun, True
+        if backlog in call.checked or _continues_accepted_work(fields):
             yield
             return
         sizes = {backlog: 1} if backlog else {}
@@ -286,7 +309,7 @@ class BacklogLimit:
 
     def admit_signatures(
         self, signatures: Sequence[Any], args: Sequence[object], options: Mapping[str, Any]
-    ) -> _Whole:
+    ) -> _Call:
         """Raise BacklogFullError unless all jobs that some signatures publish at once may be published.
 
         Args:
@@ -295,7 +318,7 @@ class BacklogLimit:
             options: The other arguments of ``apply_async``, such as ``kwargs`` and ``queue``.
         """
         if _continues_accepted_work(options) or any(map(_is_replacement, signatures)):
-            return _Whole(has_begun=True)
+            return _Call(has_begun=True)
         sizes = Counter(
             backlog
             for signature in signatures
@@ -305,7 +328,7 @@ class BacklogLimit:
             with self._app.producer_or_acquire(options.get("producer")) as producer:
                 self._check_call(producer, sizes)
             self._record(sizes)
-        return _Whole(checked=sizes)
+        return _Call(checked=sizes)
 
     def _predict_backlogs(
         self, signature: Any, args: Sequence[object], options: Mapping[str, Any]
@@ -371,7 +394,7 @@ class BacklogLimit:
         if run := get_run():
             headers = parent.headers if (parent := find_parent()) else {}
             is_retry = bool(headers.get("retries"))
-            sizes = run.select_refusable(sizes, self._read_tenant(headers), is_retry=is_retry)
+            sizes = run.begin_call(sizes, self._read_tenant(headers), is_retry=is_retry)
         for backlog, size in sizes.items():
             if self._allowances.get(backlog, 0) < size:
                 self._check_backlog(producer, backlog, size)
@@ -472,18 +495,18 @@ def _get_first_members(signature: canvas.Signature[Any]) -> Iterable[Any] | None
 
 
 @contextmanager
-def _publish_as(whole: _Whole) -> Iterator[None]:
-    """Make the messages that the block publishes the parts of a whole."""
-    token = _current_whole.set(whole)
+def _publish_as(call: _Call) -> Iterator[None]:
+    """Make the messages that the block publishes the parts of one call."""
+    token = _current_call.set(call)
     try:
         yield
     finally:
-        _current_whole.reset(token)
+        _current_call.reset(token)
 
 
 def accept_all() -> AbstractContextManager[None]:
     """Return a context manager in which nothing is refused."""
-    return _publish_as(_Whole(has_begun=True))
+    return _publish_as(_Call(has_begun=True))
 
 
 def admit_all_or_none(
@@ -499,7 +522,7 @@ def admit_all_or_none(
     app = unwrap_app(app)
     sender = None if app.conf.task_always_eager else app.amqp.send_task_message
     limit = getattr(sender, "backlog_limit", None)
-    if not isinstance(limit, BacklogLimit) or _current_whole.get():
+    if not isinstance(limit, BacklogLimit) or _current_call.get():
         return nullcontext()
     given = {name: value for name, value in (options or {}).items() if value is not None}
     return _publish_as(limit.admit_signatures(signatures, args or (), given))
@@ -510,12 +533,12 @@ def wrap_canvas_apply_async(apply_async: Callable[..., object]) -> Callable[...,
 
     @wraps(apply_async)
     def apply_all_or_none(
-        whole: Any, /, args: Any = None, kwargs: Any = None, *rest: object, **options: Any
+        signature: Any, /, args: Any = None, kwargs: Any = None, *rest: object, **options: Any
     ) -> object:
         with admit_all_or_none(
-            whole.app, [whole], args, {**whole.options, **options, "kwargs": kwargs}
+            signature.app, [signature], args, {**signature.options, **options, "kwargs": kwargs}
         ):
-            return apply_async(whole, args, kwargs, *rest, **options)
+            return apply_async(signature, args, kwargs, *rest, **options)
 
     return apply_all_or_none
 

@@ -15,6 +15,9 @@ from typing import Any
 from celery_strategies.broker.constants import WORKFLOW_PROPERTY
 from celery_strategies.broker.models.messages import Envelope, get_section
 
+#: Celery's own tasks that publish the next part of a canvas.
+CANVAS_TASKS = ("celery.chord_unlock", "celery.chunks")
+
 
 def read_workflow_id(envelope: Envelope) -> str | None:
     """Return the id of a message's workflow. For a job on its own, that is its task id."""

@@ -156,13 +156,13 @@ class JobCheckpointer(Checkpointer, RunHooks):
             if not self._is_closed:
                 self._delivery.set_hard_deadline(self._timeout)
                 self._state = serialized or self._state
-                if serialized and (run := get_run()):
+                if serialized and serialized == self._loaded_state:
+                    self._catch_up_time = self._get_elapsed()
+                elif serialized and (run := get_run()):
                     if serialized == NO_STATE:
                         run.on_state_deleted()
                     else:
                         run.on_checkpoint()
-                if serialized and serialized == self._loaded_state:
-                    self._catch_up_time = self._get_elapsed()
                 self.progress = self.progress if progress is None else progress
             is_due = not self._get_stop_verdict(can_resume) and self._take_call(can_resume)
         if is_due and (call := self._start_call(can_resume)):

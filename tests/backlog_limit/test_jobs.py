@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 
 import pytest
 from celery import chain, chord, group
@@ -140,6 +141,42 @@ def test_a_job_that_serves_all_tenants_is_not_stopped_because_it_has_retried(
     assert count("rows") == 6
 
 
+@pytest.mark.parametrize("items", ["rows", "tenants"])
+def test_a_tenant_that_a_nightly_job_has_filled_does_not_cost_the_others_their_jobs(
+    app, row, make_worker, count, items
+):
+    sizes = {"acme": 110, "bolt": 2, "cord": 2}
+
+    @app.task(name="nightly", resumable=True, shared=False)
+    def nightly(pages):
+        for page in checkpointed(pages):
+            for account in page:
+                with suppress(BacklogFullError):
+                    row.delay(account)
+
+    pages = [[account] * size for account, size in sizes.items()]
+    nightly.delay(pages if items == "tenants" else [[each] for page in pages for each in page])
+    make_worker().drain()
+    expected = sizes if items == "tenants" else {**sizes, "acme": 100}
+    assert {account: count("rows", account) for account in sizes} == expected
+
+
+@pytest.mark.parametrize("member", ["job", "chain"])
+def test_a_member_of_a_chord_can_add_more_members(app, make_worker, log, member):
+    """Celery raises the chord's size before it publishes, so the chord would wait for a refused member for ever."""
+    step = app.tasks["step"]
+
+    @app.task(name="crawl", bind=True, ignore_result=False, shared=False)
+    def crawl(self, account):
+        for _ in range(110):
+            page = step.si(account, "page")
+            self.add_to_chord(page if member == "job" else step.si(account, "first") | page)
+
+    chord([crawl.s("acme")], step.si("acme", "body")).delay()
+    make_worker().drain()
+    assert (log.read().count("page"), log.read()[-1]) == (110, "body")
+
+
 def test_the_calls_of_an_ordinary_job_cost_no_count(app, make_worker, log, monkeypatch):
     app.tasks["publish"].delay("acme", 50)
     counts = []
@@ -246,8 +283,51 @@ def test_an_import_without_a_tenant_of_its_own_exceeds_the_limit_by_at_most_a_fa
     assert run_import(5, rows_per_second=1) == (numbers(5), 100)
 
 
+def test_an_import_that_reads_its_finished_items_again_stays_within_the_limit(app, row, run_import):
+    @app.task(name="keyed", shared=False, **FEEDS)
+    def start_import(account):
+        for number in checkpointed(iter(range(20)), key=int):
+            row.delay(account, number)
+
+    start_import.delay("acme")
+    assert run_import(5, rows_per_second=0) == ([], 3)
+
+
+def test_an_import_that_was_refused_can_report_that_through_another_queue(
+    app, row, make_worker, count
+):
+    @app.task(name="giving up", resumable=True, shared=False)
+    def start_import(account):
+        try:
+            for number in checkpointed(range(20)):
+                row.delay(account, number)
+        except BacklogFullError:
+            row.apply_async([account], queue="mail")
+
+    start_import.delay("acme")
+    make_worker().drain()
+    assert (count("rows"), count("mail")) == (3, 1)
+
+
+def test_an_import_that_another_job_applies_is_not_refused(app, row, make_worker, count):
+    """Its retry would have no checkpoint. The calls of the outer job still count."""
+
+    @app.task(name="wrapper", ignore_result=False, shared=False)
+    def wrapper(account):
+        app.tasks["import"].apply([account, 120], throw=True)
+        for _ in range(120):
+            row.delay(account)
+
+    job = wrapper.delay("acme")
+    make_worker().drain()
+    assert (count("rows"), type(job.result)) == (220, BacklogFullError)
+
+
+@pytest.mark.parametrize("retries", [0, 1])
 @pytest.mark.parametrize("ending", ["checkpoint", "break"])
-def test_an_export_can_send_its_mail_at_the_limit(app, row, fill, make_worker, count, ending):
+def test_an_export_can_send_its_mail_at_the_limit(
+    app, row, fill, make_worker, count, ending, retries
+):
     @app.task(name="export", resumable=True, shared=False)
     def export(account):
         if ending == "checkpoint":
@@ -257,7 +337,7 @@ def test_an_export_can_send_its_mail_at_the_limit(app, row, fill, make_worker, c
         row.delay(account, "mail")
 
     fill("acme")
-    export.delay("acme")
+    export.apply_async(["acme"], retries=retries)
     make_worker().drain()
     assert count("rows") == 4
 

@@ -196,6 +196,16 @@ def test_a_refused_call_keeps_its_connection(app, redis, fill, call):
     assert refuse() == refuse()
 
 
+def test_jobs_with_one_task_id_all_count_and_a_refused_one_leaves_their_result(app, make_worker):
+    call = step(app).set(task_id="nightly")
+    results = [call.delay() for _ in range(3)]
+    make_worker("rows").run_sidecar()
+    with pytest.raises(BacklogFullError):
+        call.delay()
+    make_worker("rows").drain()
+    assert [result.get(timeout=10) for result in results] == [None] * 3
+
+
 def test_an_event_reaches_all_handlers_or_none(app, fill, count):
     bus = EventBus(app)
 

@@ -1,4 +1,4 @@
-"""Checkpoints under Celery's ``auth`` serializer, which needs the cryptography package."""
+"""Checkpoints and the backlog limit under Celery's ``auth`` serializer, which needs the cryptography package."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from kombu.serialization import unregister
 
-from celery_strategies import checkpoint, last_checkpoint
+from celery_strategies import BacklogFullError, checkpoint, checkpointed, last_checkpoint
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
 from celery_strategies.upstream import worker as upstream
 
@@ -69,3 +69,32 @@ def test_a_job_resumes_only_from_a_state_that_auth_has_signed(
     redis.client.lpush("jobs", json.dumps(envelope))
     worker.drain()
     assert "cannot be read" in str(result.result) if is_forged else result.result == {"page": 1}
+
+
+def test_a_signed_import_publishes_each_row_once_within_the_backlog_limit(
+    app, clock, make_worker, register
+):
+    register("json")
+    app.conf.update(task_serializer="auth", accept_content=["auth"], result_accept_content=["json"])
+    app.conf.update(strategies_fair_share=True, strategies_max_backlog=3)
+    app.conf.task_routes = {"row": {"queue": "rows"}}
+    rows = []
+
+    @app.task(name="row", shared=False, serializer="auth")
+    def row(number):
+        rows.append(number)
+
+    retries = {"autoretry_for": [BacklogFullError], "default_retry_delay": 1}
+
+    @app.task(name="import", resumable=True, shared=False, serializer="auth", **retries)
+    def start_import():
+        for number in checkpointed(range(8)):
+            row.delay(number)
+
+    feeder, reader = make_worker("jobs"), make_worker("rows")
+    start_import.apply_async(headers={"fair_key": "acme"})
+    for expected in (3, 6, 8):
+        feeder.drain()
+        reader.drain()
+        assert rows == list(range(expected))
+        clock.advance(2)
