@@ -53,7 +53,10 @@ def run_in_new_process(function: Callable[..., Any], *arguments: object) -> Any:
     """Call a function in a process that has not imported the package, which would patch stock Celery."""
     # Unlike an executor, a pool terminates its process if this one is interrupted.
     with get_context("spawn").Pool(1, exit_on_sigterm) as pool:
-        return pool.apply(function, arguments)
+        result = pool.apply(function, arguments)
+        pool.close()
+        pool.join()
+    return result
 
 
 @contextmanager
