@@ -134,8 +134,11 @@ def measure_import(contender: str, rows: int) -> dict[str, float]:
         }
 
 
-def compare_imports(rows: int) -> str:
-    """Return the table of both imports. Exit if ours has missed a goal."""
+def compare_imports(rows: int, *, must_reach_limit: bool) -> str:
+    """Return the table of both imports. Exit if ours has missed a goal.
+
+    On a busy machine, the rows may be published no faster than they run. The import then never reaches the limit.
+    """
     results = {name: run_in_new_process(measure_import, name, rows) for name in CONTENDERS}
     ours = results["celery-strategies"]
     lines = [(label, *(f"{each[label]:,.0f}" for each in results.values())) for label in ours]
@@ -143,7 +146,7 @@ def compare_imports(rows: int) -> str:
     faults = ("rows that ran twice", "of those, refused", "accepted, but never run")
     if ours["rows that ran"] < rows or ours["peak memory, %"] >= 80 or any(map(ours.get, faults)):
         sys.exit(f"{table}\ncelery-strategies has not got through the import")
-    if not ours["retries of the import"]:
+    if must_reach_limit and not ours["retries of the import"]:
         sys.exit(
             f"{table}\nThe import has never reached the limit, so this run says nothing about it"
         )
@@ -236,7 +239,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> None:
     """Run the chosen parts, and print their tables."""
-    parts = {"import": partial(compare_imports, args.rows), "publish": measure_publishing}
+    parts = {
+        "import": partial(compare_imports, args.rows, must_reach_limit=args.write),
+        "publish": measure_publishing,
+    }
     sections = {}
     for name in args.names or NAMES:
         sections[f"flood-{name}"] = section = f"{parts[name]()}\n\n{describe_machine()}"

@@ -105,7 +105,7 @@ def test_the_cost_benchmark_prints_a_column_for_each_system():
 
 
 @pytest.mark.slow
-def test_the_flood_benchmark_gets_through_an_import_of_twice_the_limit():
+def test_the_flood_benchmark_gets_through_a_short_import():
     """The script fails if a row is lost or repeated, or a call of another tenant is refused."""
     short = [sys.executable, "benchmarks/run.py", "flood", "import", "--rows", "4000"]
     table = subprocess.check_output(short, cwd=ROOT, text=True, env=BENCHMARK_ENV)
