@@ -195,6 +195,7 @@ def begin_run(task: Task, *, keeps_checkpoints: bool) -> None:
             Each of its retries would publish the same first rows again, for ever.
     """
     is_resumable = getattr(task, "resumable", False)
+    # A canvas task publishes accepted work, so it is no fan-out, however many jobs that work has.
     if task.name not in CANVAS_TASKS and (keeps_checkpoints or not is_resumable):
         _current_run.set(Run(is_resumable=is_resumable))
 
