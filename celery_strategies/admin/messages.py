@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from typing import Any, NamedTuple
+from uuid import UUID
 
 from celery_strategies.broker.constants import (
     CHECKPOINT_PROPERTY,
@@ -55,6 +56,8 @@ class MessageSummary(NamedTuple):
     def get_tenant(self, header: str | None) -> str | None:
         """Return the tenant or group in a header, as ``read_headers`` in ``lua/base/_messages.lua`` does."""
         value = self.headers.get(header) if header else None
+        if isinstance(value, UUID):
+            return str(value)
         if is_number(value):
             return format(value, ".0f") if abs(value) <= sys.float_info.max else "inf"
         if isinstance(value, str) and value:

@@ -62,6 +62,18 @@ DEBOUNCE_MS, MAX_DEBOUNCE_MS = 300, 1200
 KEY_NAMES = (KombuNames(), KombuNames("app:", sep=":"))
 PRIORITIES = (0, 3, 9)
 SUCCESS = b"1 succeeded:0:task"
+UUID_TENANT = "c0000000-0000-0000-0000-000000000000"
+
+
+def use_typed_headers(headers: dict[str, Any]) -> None:
+    """Write a tenant and a weight as Kombu does for a stock producer that passes a UUID and a Decimal."""
+    if headers.get("fair_key") == UUID_TENANT:
+        headers["fair_key"] = {
+            "__type__": "uuid",
+            "__value__": {"hex": UUID_TENANT.replace("-", "")},
+        }
+    if "fair_weight" in headers:
+        headers["fair_weight"] = {"__type__": "decimal", "__value__": str(headers["fair_weight"])}
 
 
 @dataclass
@@ -170,6 +182,8 @@ class Simulation:
         job.saved_state, job.has_yielded = "", False
         job.cancel_reason = None
         message = json.loads(build_message(job.id, job.tenant_header, job.weight))
+        if job.id.endswith(tuple("13579")):
+            use_typed_headers(message["headers"])
         message["headers"]["argsrepr"] = job.name
         message["headers"].update({"retries": int(job.is_retry), SEQUENCE_HEADER: job.retried_in})
         if job.eta:

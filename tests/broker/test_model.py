@@ -51,7 +51,7 @@ from tests.broker.fleet import FAIR, Fleet
 from tests.broker.long_jobs import LongJobSimulation
 from tests.broker.model import Job, State, combine_rules
 from tests.broker.simulated_store import SimulatedStore, use_simulated_clock
-from tests.broker.simulation import PRIORITIES, Simulation, Worker, get_name
+from tests.broker.simulation import PRIORITIES, UUID_TENANT, Simulation, Worker, get_name
 from tests.broker.test_groups import GROUPS
 from tests.support.records import find_records
 
@@ -62,7 +62,7 @@ SEEDS = range(int(FIRST_SEED), int(END_SEED or int(FIRST_SEED) + 1))
 STEPS, MAX_JOBS, SLOTS, HISTORY_LINES = 200, 20, 3, 40
 HOUR_MS = 3_600_000
 
-TENANTS = (None, "a", "b", "c")
+TENANTS = (None, "a", "b", UUID_TENANT)
 DELAYS_MS = (10, 300, 1000, 5000)
 RULES = (LimitRule(1), LimitRule(2), LimitRule(None, 400), LimitRule(2, 3000, burst=3))
 ONE, TWO, RATE, BURST = map(TaskLimit, ("one[key]", "two", "rate", "burst[key]"), RULES)

@@ -18,6 +18,22 @@ local function as_table(value)
   return type(value) == 'table' and value or {}
 end
 
+-- Return the text of a UUID in Kombu's JSON, as Python's str() would, or nil for any other value.
+local function format_uuid(value)
+  local hex = as_table(as_table(value).__value__).hex
+  if type(hex) == 'string' and #hex == 32 and not hex:find('%X') then
+    return table.concat({ hex:match('^(........)(....)(....)(....)(.*)$') }, '-')
+  end
+end
+
+-- Return the number in a header, which may be a string, or a Decimal in Kombu's JSON. Return nil for any other value.
+local function parse_number(value)
+  if type(value) == 'table' and value.__type__ == 'decimal' then
+    return tonumber(value.__value__)
+  end
+  return tonumber(value)
+end
+
 -- Return a message's envelope, whose `headers` and `properties` are tables. They are empty if the message is malformed.
 -- The slot that fetches such a message reports the error.
 function messages.decode(message)
@@ -59,13 +75,13 @@ end
 function messages.read_headers(envelope, options)
   local headers = envelope.headers
   local tenant = headers[options.tenant_header]
-  local weight = tonumber(headers[options.weight_header])
+  local weight = parse_number(headers[options.weight_header])
   if type(tenant) == 'number' then
     tenant = string.format('%.0f', tenant)
   elseif type(tenant) == 'string' then
     tenant = normalize_tenant(tenant)
   else
-    tenant = ids.NO_TENANT
+    tenant = format_uuid(tenant) or ids.NO_TENANT
   end
   weight = weight and weight > 0 and math.min(constants.MAX_WEIGHT, math.max(constants.MIN_WEIGHT, weight)) or nil
   local retried_in = (tonumber(headers.retries) or 0) > 0 and headers[constants.SEQUENCE_HEADER]
@@ -96,10 +112,7 @@ function messages.format_id(id)
   elseif type(id) == 'number' then
     return string.format('%.0f', id)
   end
-  local hex = as_table(as_table(id).__value__).hex
-  if type(hex) == 'string' then
-    return messages.format_id(table.concat({ hex:match('^(........)(....)(....)(....)(.*)$') }, '-'))
-  end
+  return format_uuid(id)
 end
 
 -- Return a message's task id. Task protocol 1 has it only in the properties. A message without one gets an id that is
