@@ -21,6 +21,7 @@ from celery_strategies.admin.connection import connect
 from celery_strategies.admin.formatting import OTHERS
 from celery_strategies.admin.snapshot import COUNTED_STATES, Partition, Queue, Snapshot
 from celery_strategies.broker.models.stats import BOUNDS, OutcomeKind
+from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.stats.models import Histogram, Usage, add_up_by_name
 
@@ -158,10 +159,11 @@ METRICS = {
     "limit_running_jobs": Metric("Running jobs that count toward a limit.", ("limit",)),
     "limit_backlog": Metric("Queued jobs that a limit applies to.", ("limit",)),
     "limit_backoff_seconds": Metric(
-        "Time until a limit's back-off ends. Absent without one.", ("limit",)
+        "Time until a limit's back-off ends, or the last of its keys' does. Absent without one.",
+        ("limit",),
     ),
     "limit_cost_total": Metric(
-        "Units charged to a rate with costs, before refunds. A key's count restarts after 30 idle seconds.",
+        "Units charged to a rate with costs, before refunds. Absent for a limit with keys, or for each tenant.",
         ("limit",),
         CounterMetricFamily,
     ),
@@ -247,18 +249,23 @@ class MetricsCollector(Collector):
         yield from self._iter_limit_samples(snapshot)
 
     def _iter_limit_samples(self, snapshot: Snapshot) -> Iterator[_Sample]:
-        """Yield the samples of the limits. Those with one name are summed, since a series must not repeat."""
-        totals = defaultdict[tuple[str, str], float](float)
-        for index, limit in enumerate(snapshot.get_active_limits()):
-            label = limit.name if index < self.max_series else OTHERS
-            totals["limit_running_jobs", label] += len(limit.running_jobs)
-            totals["limit_backlog", label] += limit.backlog
-            if label != OTHERS and limit.backoff_until:
-                totals["limit_backoff_seconds", label] = limit.backoff_until - snapshot.now
-            if label != OTHERS and limit.total_cost is not None:
-                totals["limit_cost_total", label] += limit.total_cost
-        for (name, label), value in totals.items():
-            yield name, (label,), value
+        """Yield the samples of the limits. Those with one label are summed, since a series must not repeat."""
+        by_label = defaultdict[str, list[Limit]](list)
+        for limit in snapshot.get_active_limits():
+            label = _get_limit_label(limit)
+            has_series = label in by_label or len(by_label) < self.max_series
+            by_label[label if has_series else OTHERS].append(limit)
+        for label, limits in by_label.items():
+            yield "limit_running_jobs", (label,), sum(len(limit.running_jobs) for limit in limits)
+            yield "limit_backlog", (label,), sum(limit.backlog for limit in limits)
+            if label == OTHERS:
+                continue
+            if backoff_until := max(limit.backoff_until or 0 for limit in limits):
+                yield "limit_backoff_seconds", (label,), backoff_until - snapshot.now
+            # The count of a key ends when the key is idle. A sum of keys would decrease, which a counter must not.
+            for limit in limits:
+                if limit.total_cost is not None and limit.name == label:
+                    yield "limit_cost_total", (label,), limit.total_cost
 
     def _iter_queue_samples(self, snapshot: Snapshot, queue: Queue) -> Iterator[_Sample]:
         """Yield the samples of one queue and its tenants."""
@@ -325,6 +332,14 @@ def _get_label(tenant: str | None) -> str:
     ``(others)`` gets a line break after its name, because Prometheus refuses a series that repeats.
     """
     return f"{tenant}\n" if tenant == OTHERS else tenant or ""
+
+
+def _get_limit_label(limit: Limit) -> str:
+    """Return a limit's name without its key: ``sync`` for ``sync[KEY]``.
+
+    A key comes from a job's arguments, and may be a secret. Unlike the dashboard, the metrics have no login.
+    """
+    return limit.name.partition("[")[0] if limit.id.scope == "task" else limit.name
 
 
 def _count_wanted_slots(snapshot: Snapshot, queue: Queue) -> int:

@@ -117,6 +117,21 @@ def test_a_tenant_that_crowds_out_another_is_named(app, send, make_worker, clock
     assert select(scrape(app), "tenant_crowding") == {"whale": 1}
 
 
+def test_the_keys_of_a_limit_are_summed_and_never_shown(app, send, fake_worker):
+    send("a b c d")
+    web1 = fake_worker()
+    for slot, name in enumerate(["sync[SECRET]", "sync[SECRET]", "sync[acme][SECRET]]", "crm"]):
+        rule = LimitRule(1, interval_ms=1000)
+        web1.acquire(web1.fetch(slot), TaskLimit(name, rule, cost=1))
+    metrics = scrape(app, 20)
+    assert "SECRET" not in str(metrics)
+    assert metrics["limit_running_jobs", "sync"] == 2
+    assert metrics["limit_backlog", "sync"] == 1
+    assert [labels for labels in metrics if "limit_cost_total" in labels] == [
+        ("limit_cost_total", "crm")
+    ]
+
+
 def test_limits_with_the_same_name_are_one_series(app, send, store, fake_worker):
     store.set_queue_options("jobs", QueueOptions(queue_limit=LimitRule(5)))
     send("a b c d")
