@@ -1,7 +1,7 @@
 """Queue strategies, fair share and global limits for Celery workers on Redis.
 
-Importing the package registers it with Celery. Call ``setup(app)`` where the app is created, so that both producers
-and workers load it.
+Importing the package registers it with Celery. Producers need it as well as workers, so import it in your celeryconfig,
+or call ``setup(app)`` where the app is created.
 
 PYTEST_DONT_REWRITE: pytest would otherwise warn if a package with a plugin is imported before it starts.
 """
@@ -33,6 +33,7 @@ from celery_strategies.publishing.limits import limit, limits_concurrency
 from celery_strategies.publishing.middleware import tenant_middleware
 from celery_strategies.publishing.tenant import NO_TENANT, OutgoingJob, Tenant
 from celery_strategies.settings.loader import DEFAULTS_KEY, RECOMMENDED
+from celery_strategies.spawning import make_picklable
 from celery_strategies.upstream import patches
 from celery_strategies.upstream.app import forget_task_sender, unwrap_app
 from celery_strategies.version import __version__
@@ -129,6 +130,7 @@ def setup(
         changes["strategies_fair_share"] = tenant
     app.conf.update(changes)
     forget_task_sender(app)
+    make_picklable(app)
     # A later config_from_object() discards the changes to a loaded configuration.
     if app.configured:  # type: ignore[attr-defined]
         app.on_after_configure.connect(lambda **_: app.conf.update(changes), weak=False)

@@ -33,7 +33,7 @@ def build_queue_options(queue: Queue, settings: Settings) -> QueueOptions:
             share_by_time=share_by_time,
             ordered=True,
         )
-    if settings.fair_share or limits.tenants or limits.tenant_default:
+    if settings.has_tenant_header:
         return replace(
             options,
             tenant_header=settings.fair_key_header,

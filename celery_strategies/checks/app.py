@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping
 
 import billiard
@@ -87,6 +88,19 @@ def check_settings(
         if queue.expires or "x-expires" in (queue.queue_arguments or {}):
             message = f"queue {queue.name} expires, but its scheduled, throttled and classified jobs do not"
             yield Finding.warning("queue expiry", message, "give the jobs an `expires` option")
+
+
+@register("app")
+def check_judoscale(_: Celery, settings: Settings, __: object) -> Iterator[Finding]:
+    """Warn about Judoscale, which measures a queue by the first of Kombu's lists, if jobs wait elsewhere."""
+    hides_jobs = settings.has_tenant_header or settings.priority_levels or settings.limits.queues
+    if "judoscale.celery" in sys.modules and hides_jobs:
+        yield Finding.warning(
+            "compatibility",
+            "Judoscale reads Celery's list, so it sees no backlog while jobs wait, and may scale the workers down",
+            "turn off its autoscaling for these workers. Run a fixed number of them, or scale by the metric "
+            "celery_strategies_slots_wanted",
+        )
 
 
 @register("app")

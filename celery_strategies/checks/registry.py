@@ -44,6 +44,7 @@ ADVICE: frozenset[Kind] = frozenset(
         "polling",
         "queue expiry",
         "server",
+        "setup",
         "signals",
         "tasks",
         "versions",

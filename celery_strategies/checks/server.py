@@ -130,7 +130,8 @@ def check_stock_workers(queues: Collection[str], poll: Poll) -> Iterator[Finding
         if names := ", ".join(sorted(name for name in stock if queue in stock[name])):
             message = (
                 f"{queue} also has stock workers: {truncate_line(names)}. They get each new job first, so "
-                "the others may run nothing. They ignore limits, and cannot see a backlog that is classified by tenant"
+                "the others may run nothing. They ignore order and limits, and cannot see a backlog that is "
+                "classified by tenant"
             )
             hint = f"give each queue one kind of worker: stop them, or take {queue} out of their -Q"
             yield Finding.warning("stock workers", message, hint, queue=queue)

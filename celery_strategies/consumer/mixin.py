@@ -12,6 +12,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any, cast
 
 from kombu import Connection, Consumer
@@ -49,7 +50,12 @@ from celery_strategies.consumer.queues import (
     validate_strategy,
 )
 from celery_strategies.consumer.slot import Slot
-from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
+from celery_strategies.errors import (
+    ImproperlyConfigured,
+    StrategiesError,
+    invalid_setting,
+    truncate_line,
+)
 from celery_strategies.ipc.control_log import ControlCommand
 from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL
 from celery_strategies.ipc.table import Phase
@@ -343,6 +349,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         Raises:
             ImproperlyConfigured: An attribute or a queue is invalid, the broker is not Redis, an exchange is a fanout,
                 or the platform is Windows.
+            StrategiesError: The sidecar process cannot start.
         """
         validate_platform()
         validate_broker(self.connection)
@@ -354,7 +361,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         context = WorkerContext(
             self.connection, settings, name=name, max_slots=1, placement=placement
         )
-        context.run_in_background(context.supervise_sidecar, "Watchdog")
+        context.run_in_background(partial(self._supervise, context), "Watchdog")
         self._slot = Slot(context, 0, StorePool(context.broker))
         locks = ConsumerLocks(context)
         locks.enter()
@@ -370,6 +377,14 @@ class StrategyConsumerMixin(ConsumerMixin):
             del self._slot
             locks.withdraw()
             context.close()
+        if context.sidecar.failure:
+            raise StrategiesError(context.sidecar.failure)
+
+    def _supervise(self, context: WorkerContext) -> None:
+        """Keep the sidecar running, and stop consuming if it cannot start."""
+        context.supervise_sidecar()
+        if context.sidecar.failure:
+            self.should_stop = True
 
     @contextmanager
     def establish_connection(self) -> Iterator[Any]:  # type: ignore[override]  # The stub omits the decorator.

@@ -35,7 +35,6 @@ from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
-from celery_strategies.broker.constants import SENT_AT_HEADER
 from celery_strategies.broker.models import (
     CancelledJob,
     Disposal,
@@ -67,6 +66,7 @@ from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, held_
 from celery_strategies.execution.events import SlotEventDispatcher
 from celery_strategies.execution.failures import get_private_tasks
 from celery_strategies.execution.forks import reset_signals_in_forks
+from celery_strategies.execution.message_checks import MessageChecker
 from celery_strategies.execution.requests import clear_expiry, get_task_fields, verify_body
 from celery_strategies.execution.states import TraceResult
 from celery_strategies.execution.tasks import has_custom_strategy, observe_task
@@ -79,7 +79,6 @@ from celery_strategies.ipc.control_log import (
     UpdateTask,
 )
 from celery_strategies.publishing.limits import get_job_limits, has_limits
-from celery_strategies.settings import Settings
 from celery_strategies.upstream import worker as upstream
 
 logger = get_logger(__name__)
@@ -215,7 +214,7 @@ class TaskRunner(Consumer):
         self._gates = list(GATES)
         for feature in get_features():
             self._gates.extend(feature.get_gates())
-        self._required_header = get_required_header(context.settings)
+        self._message_checker = MessageChecker(app, context)
         #: Unix time in seconds.
         self._last_offer_at = 0.0
         self._rebuild_lock = threading.Lock()
@@ -263,8 +262,7 @@ class TaskRunner(Consumer):
             return
         verify_body(message)
         fields = get_task_fields(message)
-        if self._required_header:
-            self._check_producer(message.headers, fields)
+        self._message_checker.check(delivery.reservation.queue, message, fields)
         outcome = admit(delivery, Call(task.name, fields, get_limits, task), self._gates)
         # Celery's strategy discards an expired or revoked job itself, and records why.
         if outcome and not isinstance(outcome, Discarded):
@@ -313,24 +311,6 @@ class TaskRunner(Consumer):
             return limits
 
         return get_limits
-
-    def _check_producer(self, headers: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
-        """Warn, once for each worker, about a job whose producer has not set the tenant or the group."""
-        worker = self.context.table.worker
-        if (
-            SENT_AT_HEADER in headers
-            or self._required_header in headers
-            or worker.warned_about_producer
-        ):
-            return
-        worker.warned_about_producer = True
-        logger.warning(
-            "Task %s[%s] has no tenant or group, because its producer %s has not loaded celery_strategies or its "
-            "settings. Call celery_strategies.setup() where the app is created: producers do not load `imports`",
-            fields["task"],
-            fields.get("id"),
-            fields.get("origin", "(unknown)"),
-        )
 
     def apply(self, command: ControlCommand) -> None:
         """Apply a remote control command, which the main process has received, to this process."""
@@ -437,13 +417,6 @@ class TaskRunner(Consumer):
         else:
             trace = partial(target, name, task_id, fields, body, content_type, encoding)
             delivery.run(lambda: TraceResult(*trace()), self.flush_events)
-
-
-def get_required_header(settings: Settings) -> str | None:
-    """Return the header that producers must set by calling a function in the settings, if there is one."""
-    if settings.group_mode:
-        return settings.group_key_header if settings.group_key else None
-    return settings.fair_key_header if callable(settings.fair_share) else None
 
 
 def keep_if_rejected(

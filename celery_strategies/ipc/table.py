@@ -75,8 +75,8 @@ class WorkerState(SharedStruct):
     #: The number of slots that the pool is meant to have, and the highest number that it has ever had.
     target_slots: int
     peak_slots: int
-    #: Whether a slot has logged that a producer has not loaded the package.
-    warned_about_producer: bool
+    #: One bit for each mistake that a slot has warned about. See ``execution/message_checks.py``.
+    logged_mistakes: int
     #: When the sidecar last reached Redis.
     heartbeat_at: float
     #: Whether a slot's call to Redis, or the wait for markers, has failed since then.
@@ -97,6 +97,8 @@ class WorkerState(SharedStruct):
     active_at: float
     #: Whether the current sidecar process has finished loading.
     sidecar_started: bool
+    #: Whether any sidecar process has done its duties once, or has got as far as an error of Redis.
+    has_sidecar_run: bool
     #: Whether the sidecar is in line for a marker. If not, a slot that becomes idle notifies it.
     waits_for_marker: bool
     #: The number of the sidecar's last wakeup, and the position of the queue whose marker it is for.

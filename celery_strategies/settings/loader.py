@@ -19,6 +19,11 @@ from celery_strategies.settings.validators import VALIDATORS
 
 #: The settings that turn a feature on. For these, False means off, as None does.
 SWITCHES = ("fair_share", "event_fair_share", "group_mode", "group_key")
+#: The settings that decide the order of jobs. Their names are distinctive enough to recognize without the prefix.
+MAIN_SETTINGS = (
+    *("strategy", "ranks", "priority_levels", "fair_share"),
+    *("single_active_consumer", "consumer_priority", "group_mode"),
+)
 #: The key of ``app.conf`` with the defaults of ``setup()``. Celery's ``add_defaults`` would put them above the
 #: configuration module, and they would not reach a spawned child.
 DEFAULTS_KEY = "defaults_of_strategies"
@@ -100,6 +105,27 @@ def read_settings(
 def find_configured(conf: Mapping[str, object]) -> set[str]:
     """Return the fields of ``Settings`` to which a configuration gives a valid value, even if it is the default."""
     return set(_collect_entries(conf)[0])
+
+
+def find_misplaced_keys(conf: Mapping[str, object]) -> Iterator[tuple[str, str]]:
+    """Yield each key that lacks the prefix ``strategies_`` or misspells it, with the key that was probably meant.
+
+    For example, ``CELERY_FAIR_SHARE`` and ``CELERY_STRATEGY_FAIR_SHARE`` both yield ``CELERY_STRATEGIES_FAIR_SHARE``.
+    A key is left alone if that setting has a value too, since the app may compute one from the other.
+    """
+    configured = find_configured(conf)
+    conf = getattr(conf, "data", conf)
+    namespace = re.escape(getattr(conf, "prefix", None) or "")
+    pattern = re.compile(rf"(?i)({namespace}|celery_|)(str[a-z]+_)?({'|'.join(MAIN_SETTINGS)})")
+    for layer in getattr(conf, "maps", [conf]):
+        for key in list(layer.keys()):
+            if not (match := pattern.fullmatch(str(key))):
+                continue
+            qualifier, prefix, name = match.groups("")
+            # Django's and Flask's settings have the project's own keys too, such as STRATEGY.
+            is_foreign = not qualifier and not prefix and (namespace or "_" not in name)
+            if not (is_foreign or prefix.lower() == "strategies_" or name.lower() in configured):
+                yield key, f"{qualifier}{'STRATEGIES' if key.isupper() else 'strategies'}_{name}"
 
 
 def _parse_rank(option: str) -> tuple[str, int]:

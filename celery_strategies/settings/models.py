@@ -141,6 +141,7 @@ CheckName = Literal[
     "restarts",
     "retries",
     "server",
+    "setup",
     "signals",
     "starvation",
     "stock workers",
@@ -279,6 +280,12 @@ class Settings:
     def tenant_header(self) -> str:
         """The header that names a job's tenant, or its group in an app with groups."""
         return self.group_key_header if self.group_mode else self.fair_key_header
+
+    @property
+    def has_tenant_header(self) -> bool:
+        """Whether workers read that header, and classify jobs by it. A limit for tenants needs that too."""
+        has_limit = self.limits.tenants or self.limits.tenant_default
+        return bool(self.fair_share or self.group_mode or has_limit)
 
     def sort_by_rank(self, queues: Iterable[str]) -> list[str]:
         """Return queues by rank, lowest first. Those without one go last, and equals keep their order."""

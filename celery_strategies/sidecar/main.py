@@ -6,6 +6,7 @@ import logging
 import math
 import os
 import pickle
+import shlex
 import signal
 import sys
 import time
@@ -98,8 +99,10 @@ class Sidecar:
                 self._start_over()
                 while self._is_worker_running():
                     self.run_duties()
+                    self._worker.has_sidecar_run = True
                     self._wait()
             except REDIS_ERRORS as error:
+                self._worker.has_sidecar_run = True
                 self._on_redis_error(error)
         self.waker.disconnect()
         if not self._worker.stopped:
@@ -216,7 +219,7 @@ class Sidecar:
                 queue,
                 seconds,
                 ", ".join(preferred),
-                STARVATION_REMEDY.format(queue=queue),
+                STARVATION_REMEDY.format(queue=shlex.quote(queue)),
             )
 
     def _advance_operation(self) -> None:

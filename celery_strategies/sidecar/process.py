@@ -10,13 +10,16 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 from celery_strategies.broker.models import LockState
+from celery_strategies.errors import truncate_line
 from celery_strategies.ipc.notices import LogNotice, NoticeReader
 from celery_strategies.ipc.table import WorkerState
 from celery_strategies.sidecar.context import SidecarConfig
+from celery_strategies.system import create_anonymous_file
 
 logger = logging.getLogger(__name__)
 
@@ -24,8 +27,42 @@ logger = logging.getLogger(__name__)
 RESTART_INTERVAL = 1
 #: Seconds after which a sidecar that does not exit, because Redis is not responding, is killed.
 EXIT_TIMEOUT = 2
-#: Like ``python -m``, but searches the working directory last: a project's ``email.py`` must not hide the library.
-PROGRAM = "import sys; sys.path.sort(key=lambda p: not p); from celery_strategies.sidecar.main import main; main()"
+#: The worker gives up when this many sidecars have exited, and none of them has ever run.
+MAX_FAILED_STARTS = 3
+#: The packages that the sidecar imports.
+REQUIREMENTS = (
+    *("celery_strategies", "celery_strategies_plugins", "celery", "kombu", "billiard", "amqp", "vine"),
+    *("redis", "hiredis", "click", "cloudpickle", "packaging", "dateutil"),
+)  # fmt: skip
+PATH_VARIABLE = "STRATEGIES_SIDECAR_PATH"
+#: Python has imported ``os`` and ``sys`` already, so nothing can hide them. An error is printed for the worker's log.
+PROGRAM = f"""\
+import os, sys
+sys.path[:0] = os.environ.pop("{PATH_VARIABLE}").split(os.pathsep)
+try:
+    from celery_strategies.sidecar.main import main
+    main()
+except Exception as error:
+    print(type(error).__name__ + ":", error)
+    raise
+"""
+
+
+def get_search_path() -> list[str]:
+    """Return the sidecar's ``sys.path``: the standard library, the folders of ``REQUIREMENTS``, and then the rest.
+
+    The worker's own order will not do. An app may put its folder first once Celery is loaded, and in a new process, the
+    app's ``celery.py`` or ``calendar.py`` would then hide the real module.
+    """
+    path: Sequence[object] = sys.path
+    entries = [entry for entry in path if isinstance(entry, str)]  # Python ignores a Path.
+    standard = (Path(os.__file__).parent, Path(os.__file__).with_name("lib-dynload"))
+    files = (getattr(sys.modules.get(name), "__file__", None) for name in REQUIREMENTS)
+    required = [Path(file).parent.parent for file in files if file]
+    first = [entry for entry in entries if Path(entry) in standard]
+    second = [entry for entry in entries if Path(entry) in required]
+    # The app may also have removed a folder from which it has imported.
+    return list(dict.fromkeys([*first, *second, *map(str, required), *entries]))
 
 
 class SidecarProcess:
@@ -38,6 +75,11 @@ class SidecarProcess:
         self._stopped = False
         #: Called with the worker's lock state whenever that changes.
         self.on_lock_state: Callable[[LockState], None] | None = None
+        #: Why the sidecar cannot start, once there will be no further attempt. The worker must then stop.
+        self.failure: str | None = None
+        self._failed_starts = 0
+        #: The standard output of the current process.
+        self._output_fd = create_anonymous_file()
         self._start()
 
     def supervise(self) -> None:
@@ -45,7 +87,7 @@ class SidecarProcess:
         if not self._lock.acquire(blocking=False):
             return  # Another thread is supervising.
         try:
-            if not self._stopped:
+            if not self._stopped and self.failure is None:
                 self._handle_notices()
                 if self._process.poll() is None:
                     self._process.send_signal(signal.SIGCONT)
@@ -69,19 +111,22 @@ class SidecarProcess:
             self._process.kill()
             self._process.wait()
         self._notices.close()
+        os.close(self._output_fd)
 
     def _start(self) -> None:
         """Start the process with a new notice pipe, and send it its configuration."""
         self._started_at = time.monotonic()
+        os.truncate(self._output_fd, 0)
+        os.lseek(self._output_fd, 0, os.SEEK_SET)
         read_fd, write_fd = os.pipe()
         try:
             self._process = subprocess.Popen(
                 [sys.executable, "-c", PROGRAM],
                 stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
+                stdout=self._output_fd,
                 pass_fds=(*self._config.inherited_fds, write_fd),
                 start_new_session=True,  # Signals from the terminal are meant for the worker.
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                env={**os.environ, PATH_VARIABLE: os.pathsep.join(get_search_path())},
             )
         except OSError:
             os.close(read_fd)
@@ -95,10 +140,17 @@ class SidecarProcess:
             pickle.dump((self._config, write_fd), stdin)
 
     def _restart(self) -> None:
-        """Replace a sidecar that has exited. A failure is logged, and the next supervise() tries again."""
-        logger.warning(
-            "The sidecar process exited with %s. Restarting it", self._process.returncode
-        )
+        """Replace a sidecar that has exited, or set ``failure``. If no process can be created, try again later."""
+        reason = self._describe_exit()
+        if not self._worker.has_sidecar_run:
+            self._failed_starts += 1
+            if self._failed_starts >= MAX_FAILED_STARTS:
+                self.failure = (
+                    "the sidecar process, which runs countdowns and recovers lost jobs, cannot start. "
+                    f"It has exited {self._failed_starts} times, the last time with {reason}"
+                )
+                return
+        logger.warning("The sidecar process exited with %s. Restarting it", reason)
         old_notices = self._notices
         try:
             self._start()
@@ -106,6 +158,12 @@ class SidecarProcess:
             logger.error("Cannot start the sidecar process: %s. Retrying", error)
         else:
             old_notices.close()
+
+    def _describe_exit(self) -> str:
+        """Return the exit code of the process, and the error that it has printed, if any."""
+        output = os.pread(self._output_fd, 4096, 0).decode(errors="replace").strip()
+        code = self._process.returncode
+        return f"{code} ({truncate_line(output)})" if output else str(code)
 
     def _handle_notices(self) -> None:
         """Log the sidecar's log lines, and pass lock states to ``on_lock_state``."""

@@ -43,7 +43,7 @@ class ContextWithoutSidecar(WorkerContext):
     """A worker's context that starts neither a sidecar process nor a thread."""
 
     def _start_sidecar(self) -> Any:
-        return Mock(stop=lambda mark_stopped: mark_stopped())
+        return Mock(stop=lambda mark_stopped: mark_stopped(), failure=None)
 
     def run_in_background(self, *args: Any, **options: Any) -> None:
         """Start no thread."""

@@ -9,10 +9,11 @@ Registered through extension points:
 * in ``celery worker``, for an app that uses the package: five options (:func:`add_worker_options`);
 * in our workers, receivers of ``task_failure`` and ``worker_shutting_down``; in a stock worker with unique tasks or
   tenants, receivers of ``task_received``, ``task_prerun`` and ``task_postrun``; in one with priority levels, a
-  bootstep.
+  bootstep; in one with any of our settings, a receiver of ``celeryd_after_setup``.
 
 Overridden on single objects, which other apps do not see:
 
+* how the app of a worker, or of ``setup()``, is pickled (``spawning.py``);
 * a worker's app and result backends (``execution/overrides.py``, ``worker/pools/offload.py``, ``upstream/worker.py``);
 * its tasks and their request stacks (``execution/tasks.py``, ``execution/coroutines.py``, ``upstream/worker.py``).
   ``__call__`` is replaced on a task's class, which another app in the worker's process could share;
@@ -24,6 +25,7 @@ Overridden on single objects, which other apps do not see:
   ``worker/pools/asyncio.py``, ``upstream/worker.py``);
 * the Kombu connections over which a worker publishes, and the redis-py clients, pools and connections for its results
   and publishes (``broker/idle_connections.py``, ``broker/refusals.py``, ``broker/large_writes.py``);
+* a worker's banner (``worker/banner.py``);
 * a stock worker's request (``worker/recorder.py``) and channel (``worker/selection.py``);
 * a producer and its channel, during one publish, ``queue_declare`` or ``queue_delete``, and a producer on which
   ``strategies_max_backlog`` has refused a call (``upstream/app.py``).

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pickle
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 
-import cloudpickle
 from celery import Celery, bootsteps
 from celery.concurrency.base import BasePool
 from celery.utils.imports import symbol_by_name
 from celery.utils.nodenames import node_format
 from celery.worker import WorkController
 
-from celery_strategies import checks
+from celery_strategies import checks, spawning
 from celery_strategies.broker.connect import place_worker, split_failover_list, validate_broker
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.probe import probe_server
@@ -31,6 +31,7 @@ from celery_strategies.strategies import get_strategy_name
 from celery_strategies.system import validate_platform
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
+from celery_strategies.worker.banner import extend_banner
 from celery_strategies.worker.checks import ChecksStep
 from celery_strategies.worker.locks import RedisLockStep
 from celery_strategies.worker.pools.base import is_revoking
@@ -71,14 +72,18 @@ def install_pool(worker: WorkController, settings: Settings) -> None:
         consumer_class=consumer_class,
         placement=placement,
         health_fd=health_fd,
+        strategy_option=worker.options.get("strategies_strategy"),
     )
     worker.Blueprint = _add_steps(worker.Blueprint, RedisLockStep, RevokeListenerStep)
     options = {"worker_prefetch_multiplier": worker.prefetch_multiplier}
     checks_step = _subclass(
         ChecksStep, app_findings=checks.run("app", worker.app, settings, options)
     )
-    if hasattr(worker, "startup_info"):  # An embedded worker has no banner.
-        _extend_banner(worker, settings)
+    extend_banner(
+        worker,
+        f"strategy:   {get_strategy_name(settings.strategy)}",
+        f"fair share: {'ON' if settings.fair_share else 'OFF'}",
+    )
     worker.consumer_cls = _subclass(
         consumer_class, Blueprint=_add_steps(consumer_class.Blueprint, SlotsStep, checks_step)
     )
@@ -86,18 +91,6 @@ def install_pool(worker: WorkController, settings: Settings) -> None:
         worker.autoscaler_cls = BacklogAutoscaler.extending(symbol_by_name(worker.autoscaler_cls))
     if hasattr(worker, "wait_for_soft_shutdown"):  # From Celery 5.5 on.
         _stop_fetching_at_cold_shutdown(worker)
-
-
-def _extend_banner(worker: WorkController, settings: Settings) -> None:
-    """Add the strategy and the state of fair share to the banner, which is printed at any log level."""
-    lines = (
-        "[strategies]",
-        f".> strategy:   {get_strategy_name(settings.strategy)}",
-        f".> fair share: {'ON' if settings.fair_share else 'OFF'}",
-    )
-    section = "".join(f"{'':16}{line}\n" for line in lines)
-    startup_info = worker.startup_info
-    worker.startup_info = lambda *args, **kwargs: startup_info(*args, **kwargs) + section
 
 
 def _subclass(base: type, **attributes: object) -> type:
@@ -159,7 +152,7 @@ def _validate_start_method(worker: WorkController) -> None:
         "set it in a configuration module, or use an import path"
     )
     for name, value in worker.app.conf.changes.items():
-        _validate_picklable(name, value, cloudpickle.dumps, rule)
+        _validate_picklable(name, value, partial(spawning.dumps, app=worker.app), rule)
 
 
 def _validate_picklable(

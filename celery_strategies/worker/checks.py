@@ -46,7 +46,11 @@ class ChecksStep(bootsteps.StartStopStep):
         """Ask in a thread, because the replies take a second. Stock workers read only the default partition."""
         context = consumer.pool.context
         poll = partial(poll_stock_workers, consumer.app, [consumer.hostname])
-        queues = [queue.name for queue, options in context.queues.items() if options.tenant_header]
+        queues = [
+            queue.name
+            for queue, options in context.queues.items()
+            if options.tenant_header or options.single_active
+        ]
         if (
             queues
             and self._poller is None

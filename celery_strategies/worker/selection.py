@@ -14,19 +14,25 @@ from celery.concurrency.base import BasePool
 from celery.utils.log import get_logger
 from celery.worker import WorkController
 
+from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.errors import ImproperlyConfigured, describe_missing_extra, invalid_setting
 from celery_strategies.features import get_features, get_queue_ranks
 from celery_strategies.publishing.backlog_limit import add_runs_to_stock_worker
 from celery_strategies.publishing.parents import add_scopes_to_stock_worker
 from celery_strategies.publishing.tenant import get_header_specs
 from celery_strategies.settings import POOLS, Settings, load_settings
+from celery_strategies.settings.loader import DEFAULTS_KEY
 from celery_strategies.settings.models import DEFAULT_PARTITION
+from celery_strategies.spawning import make_picklable
 from celery_strategies.upstream.app import consume_priorities
+from celery_strategies.worker.banner import extend_banner
 from celery_strategies.worker.recorder import Recorder
 
 logger = get_logger(__name__)
 
 GREEN_POOLS = ("gevent", "eventlet")
+#: The options of ``celery worker`` that would have no effect on a stock worker.
+OWN_POOL_OPTIONS = ("strategy", "rank", "consumer-priority", "health-socket")
 
 
 class PriorityLevelsStep(bootsteps.StartStopStep):
@@ -45,6 +51,7 @@ def configure_worker(worker: WorkController) -> None:
     Celery only logs what a ``worker_init`` receiver raises. An invalid configuration therefore installs a pool that
     ends the worker with the error.
     """
+    make_picklable(worker.app)
     try:
         settings = load_settings(
             worker.app.conf,
@@ -76,8 +83,12 @@ def _configure_stock_worker(worker: WorkController, settings: Settings) -> None:
     """Let a stock worker consume all priority levels, and be recorded. The features add their own parts."""
     if settings.partition not in (None, DEFAULT_PARTITION):
         raise invalid_setting("strategies_partition", settings.partition, "needs -P strategies")
-    if (path := worker.options.get("strategies_health_socket")) is not None:
-        raise invalid_setting("--health-socket", path, "needs `celery worker -P strategies`")
+    for option in OWN_POOL_OPTIONS:
+        value = worker.options.get(f"strategies_{option.replace('-', '_')}")
+        if value not in (None, ()):
+            raise invalid_setting(f"--{option}", value, f"needs {_get_remedy(worker)}")
+    if settings != Settings():
+        _say_what_is_ignored(worker, settings)
     if settings != Settings() and _count_levels(worker.app, settings):
         worker.app.steps["consumer"].add(PriorityLevelsStep)
     if get_header_specs(settings):
@@ -88,6 +99,48 @@ def _configure_stock_worker(worker: WorkController, settings: Settings) -> None:
         signals.task_received.connect(Recorder(worker.app, settings).watch, weak=False)
     for feature in get_features():
         feature.prepare_stock_worker()
+
+
+def _say_what_is_ignored(worker: WorkController, settings: Settings) -> None:
+    """Make a stock worker say that it is one, in its banner. It also warns if that is probably a mistake."""
+
+    def warn(instance: WorkController, **_: object) -> None:
+        if instance is worker and (ignored := _find_ignored(worker.app, settings)):
+            logger.warning(
+                "System check (stock workers): this worker ignores %s. Hint: use %s",
+                " and ".join(ignored),
+                _get_remedy(worker),
+            )
+
+    extend_banner(worker, f"OFF (needs {_get_remedy(worker)})")
+    if "stock workers" not in settings.silenced_checks:
+        signals.celeryd_after_setup.connect(warn, weak=False)  # Logging is not set up yet.
+
+
+def _find_ignored(app: Celery, settings: Settings) -> list[str]:
+    """Return the behaviours that the settings ask of a stock worker's queues, and that it lacks."""
+    queues = app.amqp.queues.consume_from
+    ignored = [
+        f"the order of queue {name}"
+        for name, queue in queues.items()
+        if build_queue_options(queue, settings).single_active
+    ]
+    if settings.group_mode:
+        ignored.append("the order within groups")
+    # A migration begins with setup() on stock workers. That does no harm, except to the order above.
+    if app.conf.get(DEFAULTS_KEY):
+        return ignored
+    if len(queues) > 1 and (settings.ranks or settings.strategy != Settings.strategy):
+        ignored.append("the strategy and the ranks of its queues")
+    if settings.fair_share:
+        ignored.append("fair share")
+    return ignored
+
+
+def _get_remedy(worker: WorkController) -> str:
+    """Return what would give a stock worker our pool."""
+    pool = concurrency.get_implementation(worker.pool_cls).__module__.rpartition(".")[2]
+    return f"strategies_pool = {pool!r}" if pool in GREEN_POOLS else "`celery worker -P strategies`"
 
 
 def _count_levels(app: Celery, settings: Settings) -> int:

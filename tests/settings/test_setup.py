@@ -61,7 +61,9 @@ def test_the_configuration_wins_in_any_order_and_in_a_spawned_child(app, config,
     for step in order:
         steps[step]()
     assert read(app) == Chosen(strategy="priority", share_by="time", fair_share=len)
-    assert read(pickle.loads(pickle.dumps(app))) == read(app)
+    in_child = read(pickle.loads(pickle.dumps(app)))
+    assert (in_child.strategy, in_child.share_by) == ("priority", "time")
+    assert in_child.fair_share("four") == 4
 
 
 def test_assignments_win_before_and_after(app):

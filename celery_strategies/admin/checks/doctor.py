@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import shlex
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -22,6 +23,7 @@ from celery_strategies.admin.connection import connect, describe_errors
 from celery_strategies.admin.formatting import (
     build_command,
     format_count,
+    format_names,
     format_subjects,
     spell_setting,
 )
@@ -51,6 +53,7 @@ from celery_strategies.checks.server import (
     get_memory_share,
     poll_stock_workers,
 )
+from celery_strategies.checks.setup import find_unknown_queues, get_named_queues
 from celery_strategies.consumer.queues import validate_strategy
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.partitions import PartitionStore
@@ -198,7 +201,21 @@ class Checker:
         consumed = [name for name, queue in snapshot.queues.items() if queue.consumers]
         found = list(_check_full_server(self.app, self.settings, store, snapshot))
         found += run("workers", store, snapshot, poll)
-        return found + run("stock", consumed, poll) if "stock" in scopes else found
+        if "stock" in scopes:
+            found += run("stock", consumed, poll)
+            found += _check_ordered_queues(self.settings, consumed, poll)
+        return found
+
+
+def _check_ordered_queues(settings: Settings, consumed: list[str], poll: Poll) -> Iterator[Finding]:
+    """Report the queues with a single active consumer that only stock workers consume."""
+    for queue in settings.single_active_consumer:
+        if queue in consumed:
+            continue
+        if names := sorted(name for name, queues in poll().items() if queue in queues):
+            message = f"{queue} is not run in order, because it has only stock workers: {format_names(names)}"
+            hint = "start them with -P strategies"
+            yield Finding.warning("stock workers", message, hint, queue=queue)
 
 
 @register("probe")
@@ -393,7 +410,7 @@ def _check_consumers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> I
             )
             yield Finding("consumers", message, build_command("rollback", queue=name))
         elif ready and not has_stock:
-            hint = f"start one with -Q {name}{options}"
+            hint = f"start one with -Q {shlex.quote(name)}{options}"
             message = f"no worker consumes {name}"
             if gone := sorted({worker.name for worker in queue.usage.workers.values()}):
                 message += f". In the last five minutes, {format_subjects('worker', gone)} did"
@@ -419,7 +436,7 @@ def _check_settings(
 
 
 def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
-    """Warn about workers whose settings differ from this app's, and about jobs without a tenant."""
+    """Warn about workers whose settings differ from this app's."""
     expected = build_queue_options(kombu.Queue(queue.name), settings)
     if settings.fair_share and queue.consumers and not queue.has_tenants:
         message = f"the workers of {queue.name} do not use fair share, but this app enables it"
@@ -428,11 +445,52 @@ def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
         message = f"the workers of {queue.name} and this app have different strategies_limits"
         hint = "use the same settings everywhere: those of the newest live worker apply"
         yield Finding.warning("limits", message, hint)
-    no_tenant = queue.tenants.get(None)
-    if queue.has_tenants and no_tenant and no_tenant.backlog:
-        message = f"{queue.name} has {format_count(no_tenant.backlog)} with no tenant"
-        hint = "call celery_strategies.setup() in producers, and check what the tenant function returns"
-        yield Finding.warning("fair share", message, hint)
+
+
+@register("fleet")
+def _check_queue_names(
+    app: Celery, settings: Settings, _: object, snapshot: Snapshot
+) -> Iterator[Finding]:
+    """Report the queues in the settings that the app, the workers and Redis know nothing of."""
+    if snapshot.workers:  # Before the first deploy, any name may be right.
+        yield from find_unknown_queues(settings, {*get_named_queues(app), *snapshot.queues})
+
+
+@register("fleet")
+def _check_tenants(
+    _: Celery, settings: Settings, __: object, snapshot: Snapshot
+) -> Iterator[Finding]:
+    """Warn about waiting jobs that lack their tenant, or else if no job has ever had one."""
+    queues = [queue for queue in snapshot.queues.values() if queue.has_tenants]
+    with_tenants = [queue.name for queue in queues if _has_seen_tenants(queue)]
+    is_by_header = not callable(settings.group_key if settings.group_mode else settings.fair_share)
+    hint = "check what the tenant function returns, and that producers import celery_strategies"
+    if is_by_header:
+        example = {settings.tenant_header: "acme"}
+        hint = f"pass the tenant in a header, as in apply_async(headers={example})"
+    # An ordered queue keeps one order only if its jobs have no tenants.
+    shared = [queue for queue in queues if not queue.options.single_active]
+    if is_by_header and with_tenants:  # The callers have chosen which queues have tenants.
+        shared = [queue for queue in shared if queue.name in with_tenants]
+    backlogs = {
+        queue.name: queue.tenants[None].backlog for queue in shared if None in queue.tenants
+    }
+    for name, backlog in backlogs.items():
+        if backlog:
+            message = f"{name} has {format_count(backlog)} with no tenant"
+            yield Finding.warning("fair share", message, hint)
+    starts = sum(queue.usage_counters.total.starts for queue in shared)
+    if settings.fair_share and starts and not with_tenants and not any(backlogs.values()):
+        message = f"fair share is on, but {format_count(starts)} started, and none had a tenant"
+        yield Finding.warning(
+            "fair share", message, f"{hint}. Without tenants, turn fair share off"
+        )
+
+
+def _has_seen_tenants(queue: Queue) -> bool:
+    """Return whether a queue has a job of any tenant, or has had one since its counters were created."""
+    counters = queue.usage_counters
+    return any(queue.tenants) or any(counters.tenants) or counters.others.starts > 0
 
 
 def _normalize_limits(options: QueueOptions) -> object:

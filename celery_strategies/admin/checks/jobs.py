@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
@@ -42,7 +43,9 @@ def check_queues(snapshot: Snapshot) -> Iterator[Finding]:
                 f"{queue.name} is starving: no job has started for {format_duration(queue.stalled_seconds)}, "
                 f"because the priority strategy serves {', '.join(preferred)} first"
             )
-            yield Finding("starvation", message, STARVATION_REMEDY.format(queue=queue.name))
+            yield Finding(
+                "starvation", message, STARVATION_REMEDY.format(queue=shlex.quote(queue.name))
+            )
         yield from _check_stopped(queue)
 
 

@@ -8,6 +8,7 @@ have waited. It looks at the last few minutes, and then at each hour of the last
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
@@ -163,7 +164,8 @@ def _check_period(
         and not name.endswith(DIRECT_QUEUE_SUFFIX)
     )
     more_slots = " and at least 2 slots" if slots == 1 else ""
-    hint = f"start the workers with -Q {queues},{LONG_QUEUE}{more_slots}, then merge these settings into your app's"
+    option = shlex.join(["-Q", f"{queues},{LONG_QUEUE}"])
+    hint = f"start the workers with {option}{more_slots}, then merge these settings into your app's"
     config = tuple(_suggest_config(app, settings, long))
     return Finding("long tasks", message, hint, is_error=False, config=config)
 

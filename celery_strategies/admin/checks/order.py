@@ -5,7 +5,7 @@ A stock worker takes the most urgent job of all its queues. Among equals, it fol
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from celery import Celery
 
@@ -14,6 +14,7 @@ from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.models import is_broadcast_queue
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.checks.registry import Finding, register
+from celery_strategies.checks.setup import get_named_queues
 from celery_strategies.settings import Settings
 from celery_strategies.settings.loader import find_configured
 
@@ -63,12 +64,8 @@ def _find_competing_queues(app: Celery, snapshot: Snapshot) -> set[str]:
             for worker in snapshot.workers
         ]
         return {name for names in lists if len(names) > 1 for name in names}
-    routes = app.conf.task_routes
-    targets = list(routes.values()) if isinstance(routes, Mapping) else []
-    targets = [target.get("queue") if isinstance(target, Mapping) else target for target in targets]
-    targets += [getattr(task, "queue", None) for task in app.tasks.values()]
     declared = app.amqp.queues
-    names = {*declared, *(getattr(target, "name", target) for target in targets if target)}
+    names = get_named_queues(app)
     return {name for name in names if name not in declared or not is_broadcast(declared[name])}
 
 

@@ -16,6 +16,8 @@ import celery
 from celery import Celery, signals
 from celery.concurrency.base import BasePool
 from celery.events.dispatcher import EventDispatcher
+from celery.platforms import EX_FAILURE
+from celery.utils.log import get_logger
 from celery.worker import state as worker_state
 from celery.worker.consumer import Consumer
 from kombu.asynchronous import get_event_loop
@@ -33,6 +35,8 @@ from celery_strategies.execution.runner import TaskRunner
 from celery_strategies.ipc.dormancy import get_interval
 from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import Settings, WorkerPlacement
+
+logger = get_logger(__name__)
 
 #: A pool can grow to this many slots, or to twice its initial size or the autoscaler's maximum if that is more.
 MIN_CAPACITY = 256
@@ -69,6 +73,8 @@ class SlotPool(BasePool, Generic[Handle]):
     placement: WorkerPlacement
     #: The socket of ``--health-socket``.
     health_fd: int | None
+    #: The value of ``--strategy``.
+    strategy_option: str | None
     #: The event dispatcher of the main process.
     event_dispatcher: EventDispatcher | None = None
 
@@ -156,6 +162,10 @@ class SlotPool(BasePool, Generic[Handle]):
             return
         try:
             self.context.supervise_sidecar()
+            if self.context.sidecar.failure and not self.table.worker.stopping:
+                logger.critical("Stopping this worker, because %s", self.context.sidecar.failure)
+                worker_state.should_stop = EX_FAILURE  # A warm shutdown, with this exit status.
+                self.on_close()
             exited = [index for index, slot in self.slots.items() if not slot.is_alive()]
             for index in exited:
                 self.report_exit(index)  # This decides how the job is counted.

@@ -100,13 +100,14 @@ class ProcessPool(SlotPool[Child]):
         # object, so children with one between their forks would share no memory. Those need only the young generations.
         gc.collect(1 if self._has_collected else 2)
         self._has_collected = True
+        strategy = self.settings.strategy
         config = ChildConfig(
             app=self.app,
             worker=self.context.config,
             slot_index=index,
             message_fd=create_anonymous_file(),
             consumer_class=self.consumer_class,
-            strategy=self.settings.strategy,
+            strategy=strategy if isinstance(strategy, str) else self.strategy_option,
             time_limits=self.time_limits,
             max_tasks=self.options["maxtasksperchild"],
             max_memory_kib=self.options["max_memory_per_child"],

@@ -7,10 +7,10 @@ import os
 import pickle
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 from types import FrameType
 from typing import NamedTuple, NoReturn
@@ -37,12 +37,17 @@ from celery_strategies.execution.runner import TaskConsumer, TaskRunner
 from celery_strategies.execution.shield import defer
 from celery_strategies.execution.states import Progress, TraceResult
 from celery_strategies.ipc.shared import WorkerConfig
+from celery_strategies.ipc.table import WorkerState
 from celery_strategies.settings import load_settings
-from celery_strategies.strategies import CustomStrategy, Strategy
 from celery_strategies.upstream import patches
 from celery_strategies.upstream import worker as upstream
 
 logger = get_logger(__name__)
+
+#: Seconds for which an exiting child waits for the app's threads, in which Rollbar and Elastic APM send their reports.
+#: A stock child lives this long after its last job: when its worker stops, and at most when it is replaced.
+SHUTDOWN_THREAD_TIMEOUT = 1
+REPLACEMENT_THREAD_TIMEOUT = 0.1
 
 
 class ChildConfig(NamedTuple):
@@ -54,8 +59,9 @@ class ChildConfig(NamedTuple):
     #: The file to which the child writes the pickled message and sequence id of each job that it starts.
     message_fd: int
     consumer_class: type[Consumer]
-    #: The worker's, which ``--strategy`` may have set.
-    strategy: Strategy | CustomStrategy
+    #: The name or import path of the worker's strategy, which its options may have changed. None for a callable in the
+    #: app's settings.
+    strategy: str | None
     time_limits: TimeLimits
     max_tasks: int | None
     max_memory_kib: int | None
@@ -153,15 +159,13 @@ class ProcessConsumer(TaskConsumer):
 
 
 class NullQueue:
-    """Takes the place of billiard's pipes. The only message that a :class:`SlotWorker` sends is its last."""
+    """Takes the place of billiard's pipes, for which a :class:`SlotWorker` has no use."""
 
     #: billiard looks this up, for a function that ``SlotWorker`` replaces.
     get = None
 
-    def put(self, message: tuple[int, tuple[int, int]]) -> NoReturn:
-        """Exit with the code in a ``DEATH`` message. billiard would first wait a second for the main process."""
-        _, (_, exit_code) = message
-        os._exit(exit_code)
+    def put(self, message: object) -> None:
+        """Do nothing. billiard looks this up too, but the child exits before it would send its only message."""
 
 
 class SlotWorker(Worker):
@@ -175,12 +179,13 @@ class SlotWorker(Worker):
         """Set up billiard's worker with Celery's process hooks and no pipes. Starts no process."""
         self.config = config
         self._is_spawned = is_spawned
+        self._worker_state: WorkerState | None = None
         super().__init__(
             NullQueue(),
             NullQueue(),
             initializer=process_initializer,
             initargs=(config.app, config.worker.info.name),
-            on_exit=process_destructor,
+            on_exit=self._exit,
             sigprotection=config.protect_signals,
         )
 
@@ -189,7 +194,7 @@ class SlotWorker(Worker):
         fds = (*self.config.worker.inherited_fds, self.config.message_fd)
         for fd in fds:
             DupFd(fd)  # Makes the process that is being spawned inherit the descriptor.
-        # Unlike pickle, cloudpickle accepts the lambdas that settings such as strategies_fair_share often are.
+        # Unlike pickle, cloudpickle accepts classes that are created at run time, as a consumer class may be.
         return _load_spawned_worker, (cloudpickle.dumps(self.config), fds)
 
     def contribute_to_object(self, obj: Worker) -> Worker:
@@ -219,8 +224,9 @@ class SlotWorker(Worker):
             if self._is_spawned:
                 stack.enter_context(override_app(app))
             stack.callback(coroutines.event_loop.stop)
-            settings = replace(load_settings(app.conf), strategy=config.strategy)
+            settings = load_settings(app.conf, config.strategy)
             context = SlotContext(config.worker, app.connection_for_read(), settings)
+            self._worker_state = context.table.worker
             runner_class = TaskRunner.extending(config.consumer_class)
             runner = runner_class(app, context, StorePool(context.broker), config.time_limits)
             consumer = ProcessConsumer(runner, config)
@@ -231,6 +237,24 @@ class SlotWorker(Worker):
             consumer.slot.state.pid = os.getpid()
             consumer.run()
         sys.exit(consumer.exit_code)
+
+    def _exit(self, pid: int, exit_code: int) -> NoReturn:
+        """Run Celery's exit hook, wait for the app's threads, and exit. billiard would always sleep for a second."""
+        try:
+            process_destructor(pid, exit_code)
+            if self._worker_state is not None and self._worker_state.stopping:
+                _wait_for_threads(SHUTDOWN_THREAD_TIMEOUT)
+            elif exit_code in (EX_OK, EX_RECYCLE):
+                _wait_for_threads(REPLACEMENT_THREAD_TIMEOUT)
+        finally:
+            os._exit(exit_code)
+
+
+def _wait_for_threads(timeout: float) -> None:
+    """Wait until this thread is the only one, for at most *timeout* seconds. Daemon threads count too."""
+    deadline = time.monotonic() + timeout
+    while threading.active_count() > 1 and time.monotonic() < deadline:
+        time.sleep(0.005)
 
 
 def _load_spawned_worker(config: bytes, fds: tuple[int, ...]) -> SlotWorker:

@@ -1,0 +1,108 @@
+"""Find the mistakes in a configuration that leave it valid, but without its effect."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from difflib import SequenceMatcher
+from pathlib import Path
+
+from celery import Celery
+
+from celery_strategies.checks.registry import Finding, register
+from celery_strategies.errors import truncate_line
+from celery_strategies.settings import Settings
+from celery_strategies.settings.loader import find_configured, find_misplaced_keys
+
+#: How alike a word and its misspelling are at least, from 0 to 1. "ledger" and "legder" have 0.83.
+MIN_SIMILARITY = 0.8
+
+
+@register("app")
+def check_celeryconfig(app: Celery, *_: object) -> Iterator[Finding]:
+    """Warn if the working directory has a celeryconfig with our settings, and the app has none."""
+    if "celeryconfig" in sys.modules or find_configured(app.conf):
+        return
+    with suppress(OSError):
+        if b"strategies_" in Path("celeryconfig.py").read_bytes().lower():
+            yield Finding.warning(
+                "setup",
+                "celeryconfig.py has settings of celery-strategies, but the app has not loaded it",
+                'call app.config_from_object("celeryconfig") where the app is created',
+            )
+
+
+@register("app")
+def check_prefixes(app: Celery, *_: object) -> Iterator[Finding]:
+    """Warn about settings that lack the prefix ``strategies_``, or that misspell it."""
+    for key, correct in find_misplaced_keys(app.conf):
+        message = f"{key} is not a setting, and has no effect"
+        yield Finding.warning("setup", message, f"did you mean {correct}?")
+
+
+@register("app")
+def check_queue_spelling(app: Celery, settings: Settings, _: object) -> Iterator[Finding]:
+    """Warn about a queue in the settings that the app does not know, if it knows one of nearly that name.
+
+    Any other unknown queue may be that of another worker. Only ``doctor`` can tell.
+    """
+    return find_unknown_queues(settings, get_named_queues(app), only_misspelt=True)
+
+
+def find_unknown_queues(
+    settings: Settings, known: Collection[str], *, only_misspelt: bool = False
+) -> Iterator[Finding]:
+    """Yield a finding for each queue in the settings that is not among the *known* ones."""
+    for setting, names in _get_queue_settings(settings).items():
+        for name in sorted(set(names).difference(known)):
+            message = f"{setting} names the queue {name}, which nothing else uses"
+            others = sorted(set(known).difference(names))
+            if similar := next((other for other in others if _is_misspelling(name, other)), None):
+                yield Finding.warning("setup", message, f"did you mean {similar}?")
+            elif not only_misspelt:
+                queues = truncate_line(", ".join(sorted(known)))
+                hint = f"correct the name, or start a worker for it. The queues in use are {queues}"
+                yield Finding.warning("setup", message, hint)
+
+
+def get_named_queues(app: Celery) -> set[str]:
+    """Return the queues that an app declares, or that its tasks or a dict of routes name. A worker's include ``-Q``."""
+    routes = app.conf.task_routes
+    targets = list(routes.values()) if isinstance(routes, Mapping) else []
+    targets = [target.get("queue") if isinstance(target, Mapping) else target for target in targets]
+    targets += [getattr(task, "queue", None) for task in app.tasks.values()]
+    names = (getattr(target, "name", target) for target in targets)
+    return {*app.amqp.queues, *(name for name in names if isinstance(name, str))}
+
+
+def _get_queue_settings(settings: Settings) -> dict[str, Collection[str]]:
+    """Return the queues that each setting names."""
+    values = {
+        "strategies_ranks": settings.ranks,
+        "strategies_priority_levels": settings.priority_levels,
+        "strategies_single_active_consumer": settings.single_active_consumer,
+        "strategies_stop_at_failure": settings.stop_at_failure,
+        "strategies_limits": settings.limits.queues,
+        "strategies_max_backlog": settings.max_backlog,
+    }
+    return {setting: value for setting, value in values.items() if isinstance(value, Collection)}
+
+
+def _is_misspelling(name: str, other: str) -> bool:
+    """Return whether two names differ only in their case, their separators, or by a typo in a word.
+
+    The names of sibling queues do not count, such as ``ledger-eu`` and ``ledger-us``, ``shard10`` and ``shard11``, or
+    ``reports`` and ``exports``.
+    """
+    words, other_words = (re.findall(r"[^\W\d_]+|\d+", text.lower()) for text in (name, other))
+    if "".join(words) == "".join(other_words):
+        return True
+    return len(words) == len(other_words) and all(map(_is_similar_word, words, other_words))
+
+
+def _is_similar_word(word: str, other: str) -> bool:
+    if word.isdigit() or word[0] != other[0]:
+        return word == other
+    return SequenceMatcher(None, word, other).ratio() >= MIN_SIMILARITY
