@@ -1,7 +1,8 @@
-"""Refuse what cannot be done safely with an app that has only the broker's URL."""
+"""Deal with an app that lacks a part of its configuration: one with only the broker's URL, or without Django."""
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from typing import Any
@@ -11,6 +12,7 @@ from celery import Celery
 
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.errors import StrategiesError
+from celery_strategies.settings import read_settings
 from celery_strategies.upstream.app import has_config_source
 
 #: Only a project's own app has a setting with one of these words. A script may well set a time zone or a serializer.
@@ -19,6 +21,12 @@ NAME_THE_APP = "add -A or --config, or give Client your project's own app. If th
 
 #: The apps that an operator has named with ``-A``. Those count as a project's own, however little they configure.
 named_apps = WeakSet[Celery]()
+
+
+def load_django_apps(app: Celery) -> None:
+    """Set up Django, as a worker does, if the app has no fair share yet. An ``AppConfig`` may call ``setup()``."""
+    if "DJANGO_SETTINGS_MODULE" in os.environ and not read_settings(app.conf)[0].fair_share:
+        import_task_names(app)
 
 
 def require_transport_options(app: Celery) -> None:

@@ -29,7 +29,7 @@ from celery_strategies.admin.collect import (
 )
 from celery_strategies.admin.connection import describe_errors, import_task_names, open_broker
 from celery_strategies.admin.explain import Explanation
-from celery_strategies.admin.formatting import format_pause
+from celery_strategies.admin.formatting import build_command, format_pause
 from celery_strategies.admin.jobs.cancel import Cancellation
 from celery_strategies.admin.jobs.custom_states import add_custom_states
 from celery_strategies.admin.jobs.describe import read_runs
@@ -785,7 +785,7 @@ class Client:
         if queue and None in paused:
             raise StrategiesError(
                 f"{tenant} is paused in all queues, so it cannot be resumed in {queue} alone. "
-                f"End that pause first, with `resume --tenant {tenant}`"
+                f"End that pause first, with `{build_command('resume', tenant=tenant)}`"
             )
         for store in stores:
             store.resume(target.pause_id)

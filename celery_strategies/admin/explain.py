@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -302,7 +303,7 @@ class _Explainer:
         """Report a queue that has no consumer."""
         if not self.queue.consumers:
             name = self.queue.name
-            yield f"no worker with -P strategies consumes {name}: start one with -Q {name}"
+            yield f"no worker with -P strategies consumes {name}: start one with -Q {shlex.quote(name)}"
 
     def check_pause(self) -> Iterator[str]:
         """Report a paused queue, tenant or task, also before a worker has set the job aside."""

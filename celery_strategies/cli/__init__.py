@@ -10,9 +10,10 @@ from importlib import import_module
 
 import click
 
-from celery_strategies.admin.bare_app import named_apps
+from celery_strategies.admin.bare_app import load_django_apps, named_apps
 from celery_strategies.cli.options import Group, get_app_option
 from celery_strategies.cli.output import wrap_error
+from celery_strategies.cli.tables import sanitize as sanitize
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.upstream.app import unwrap_app
 
@@ -75,5 +76,6 @@ def strategies(**_preload_options: object) -> None:
     """Inspect and control the queues of workers that run with -P strategies."""
     context = click.get_current_context().obj
     context.app = unwrap_app(context.app)
+    load_django_apps(context.app)
     if get_app_option():
         named_apps.add(context.app)

@@ -24,6 +24,7 @@ from celery_strategies.cli.options import (
     target_options,
 )
 from celery_strategies.cli.output import print_json, print_line, show_progress
+from celery_strategies.errors import StrategiesError
 
 
 def _print_change(change: Change) -> None:
@@ -126,7 +127,7 @@ def rollback(client: Client, queue: str | None = None) -> None:
             f"{format_count(count, 'ended job')} in {name}"
             for name, count in result.unreported.items()
         )
-        raise click.ClickException(
+        raise StrategiesError(
             f"Celery has not been told of {counts}. "
             "Run rollback again with -A, where the app's tasks can be imported and its result backend is reachable"
         )

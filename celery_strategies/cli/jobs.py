@@ -397,7 +397,9 @@ def _run(
             for warning, count in result.warnings.items():
                 print_line(f"{format_count(count)} {warning}", err=True)
             click.confirm(
-                question.replace("{}", format_count(result.changed), 1), abort=True, err=True
+                sanitize(question.replace("{}", format_count(result.changed), 1)),
+                abort=True,
+                err=True,
             )
         with show_progress_bar(result.changed if result else None) as on_progress:
             result = operation(selector, on_progress=on_progress)

@@ -14,6 +14,7 @@ from click.core import ParameterSource
 
 from celery_strategies.admin import Actor, Client
 from celery_strategies.admin.formatting import parse_duration
+from celery_strategies.cli.tables import sanitize
 
 
 class CLIContext(Protocol):
@@ -66,7 +67,7 @@ def pass_client(command: Callable[..., None]) -> Callable[..., None]:
             try:
                 command(client, **given)
             except ValueError as error:
-                raise click.UsageError(str(error)) from None
+                raise click.UsageError(sanitize(str(error))) from None
 
     return click.pass_obj(call)
 

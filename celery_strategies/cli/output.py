@@ -35,8 +35,10 @@ def print_line(text: str, *, err: bool = False, indent: int = 2) -> None:
 
 
 def wrap_error(message: str) -> str:
-    """Break the message of an error, before which Click prints ``Error:``."""
-    return "\n".join(wrap(f"Error: {message}", get_width(), "  ")).removeprefix("Error:").lstrip()
+    """Break the message of an error, before which Click prints ``Error:``. It is cleaned as a finding is."""
+    message = sanitize(format_command(message, get_app_option()))
+    lines = wrap(f"Error: {message}", get_width(), "  ")
+    return "\n".join(lines).removeprefix("Error:").lstrip()
 
 
 def print_hint(hint: str, indent: int) -> None:

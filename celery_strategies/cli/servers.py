@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -20,8 +21,30 @@ PASSWORD_VARIABLE = "CELERY_WEB_PASSWORD"
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 
 
+class PortOption(click.Option):
+    """An option that ignores the environment variable of a Kubernetes Service.
+
+    Celery lets a variable such as ``CELERY_STRATEGIES_WEB_PORT`` set each option. For a Service that is named
+    ``celery-strategies-web``, Kubernetes sets that same variable, to a value such as ``tcp://10.0.0.1:8555``.
+    """
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        value = super().resolve_envvar_value(ctx)
+        return None if value and "://" in value else value
+
+
+port_option = partial(
+    click.option,
+    "--port",
+    cls=PortOption,
+    metavar="N",
+    show_default=True,
+    help="Port to listen on.",
+)
+
+
 @click.command()
-@click.option("--port", metavar="N", default=9809, show_default=True, help="Port to listen on.")
+@port_option(default=9809)
 @host_option
 @click.option(
     "--tenants",
@@ -53,7 +76,7 @@ def exporter(context: CLIContext, port: int, host: str, max_tenants: int) -> Non
 
 
 @click.command()
-@click.option("--port", metavar="N", default=8555, show_default=True, help="Port to listen on.")
+@port_option(default=8555)
 @host_option
 @click.option("--read-only", is_flag=True, help="Disable all actions that change queues.")
 @click.option(

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
 import signal
 
+import click
 import pytest
+
+from celery_strategies.cli import servers
 
 
 @pytest.mark.parametrize(
@@ -34,3 +38,24 @@ def test_commands_time_out_on_a_frozen_redis(command, app, start_redis):
 def test_names_cannot_inject_terminal_escape_sequences(command, app):
     app.send_task("t", queue="jobs\x1b[2J")
     assert "\x1b" not in command("status")
+
+
+def test_an_error_cleans_names_and_quotes_them_in_its_command(command, make_worker):
+    make_worker(strategies_fair_share=True)
+    tenant = shlex.quote("x';touch hit;'\x07")
+    command(f"pause --tenant {tenant}")
+    error = command(f"resume --queue jobs --tenant {tenant}", exit_code=1)
+    assert "\x07" not in error
+    assert shlex.split(error.split("`")[1])[2:] == ["resume", "--tenant", "x';touch hit;'?"]
+    assert "\x07" not in command(f"pause --queue {tenant}", exit_code=1)
+
+
+@pytest.mark.parametrize(("server", "default"), [(servers.exporter, 9809), (servers.web, 8555)])
+def test_a_server_ignores_the_variable_of_a_kubernetes_service(server, default, monkeypatch):
+    def get_port(value):
+        monkeypatch.setenv(f"CELERY_STRATEGIES_{server.name.upper()}_PORT", value)
+        parent = click.Context(click.Group(), auto_envvar_prefix="CELERY_STRATEGIES")
+        return server.make_context(server.name, [], parent).params["port"]
+
+    assert get_port("tcp://10.0.0.1:80") == default
+    assert get_port("8000") == 8000

@@ -58,7 +58,7 @@ def test_a_pause_in_one_queue_is_independent(worker, command, send, log):
     command("pause --queue jobs --tenant acme")
     assert "was not paused, but has a separate pause in jobs" in command("resume --tenant acme")
     command("pause --tenant acme")
-    assert "End that pause first, with `resume --tenant acme`" in command(
+    assert "End that pause first, with `celery strategies resume --tenant acme`" in command(
         "resume --queue jobs --tenant acme", 1
     )
     assert "resumed, but has a separate pause in jobs" in command("resume --tenant acme")
