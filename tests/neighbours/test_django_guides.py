@@ -163,6 +163,10 @@ def test_an_overlay_configures_an_app_that_does_not_know_the_package(project, pa
     module = project.directory / "proj/celery.py"
     lines = module.read_text().splitlines(keepends=True)
     module.write_text("".join(line for line in lines if "celery_strategies" not in line))
+    # Many apps read a setting when they create their Celery app.
+    project.add(
+        "proj/celery.py", "from django.conf import settings\napp.main = settings.ROOT_URLCONF[:4]\n"
+    )
     if not package_imports_app:
         module.with_name("__init__.py").write_text("")
     project.add("proj/settings.py", "INSTALLED_APPS.remove('celery_strategies')\n")
@@ -170,8 +174,10 @@ def test_an_overlay_configures_an_app_that_does_not_know_the_package(project, pa
     project.env["DJANGO_SETTINGS_MODULE"] = "overlay"
     expected = "least_busy time get_organizer tasks"
     project.execute(OVERLAY_CHECK, expected)
-    # Here Celery imports the overlay, so setup() is called while the app loads its configuration.
-    project.run("python script.py", expected, "without manage.py")
+    # This setting is valid only with fair share, so the command must have set up Django's apps.
+    project.add("overlay.py", "CELERY_STRATEGIES_MAX_BACKLOG = 100\n")
+    (project.directory / "__init__.py").unlink()
+    project.run("celery -A proj strategies doctor", "", "a command")
 
 
 BLOCKING_TASK = """
