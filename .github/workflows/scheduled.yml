@@ -58,7 +58,7 @@ jobs:
       - run: uvx --with tox-uv tox run -e upstream
 
   macos:
-    name: the example on macOS
+    name: the examples and the tour on macOS
     runs-on: macos-15
     timeout-minutes: 20
     steps:
@@ -69,6 +69,8 @@ jobs:
           python-version: "3.13"
       - run: brew install redis
       - run: python3 example_project/run.py
+      # On Linux, the same tests imitate macOS, where children are spawned.
+      - run: python3 tests/run.py tests/docs/test_pages.py tests/apps/test_apps.py -k where_children_are_spawned
 
   checker:
     name: random faults

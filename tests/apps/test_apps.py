@@ -21,7 +21,7 @@ from tests.apps.notes import NOTES, read_notes
 from tests.apps.producer import REMINDERS
 from tests.support.processes import ProcessTree
 from tests.support.waiting import wait_for_exit, wait_until
-from tests.support.worker import PYTHONPATH, ROOT, STARTUP_TIMEOUT
+from tests.support.worker import MACOS, PYTHONPATH, ROOT, STARTUP_TIMEOUT
 
 SHAPES = sorted(path.stem for path in Path(__file__).with_name("shapes").glob("[a-z]*.py"))
 
@@ -139,6 +139,11 @@ def take_tour(folder, redis, shape, path=PYTHONPATH):
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_tour(tmp_path, redis, shape):
     take_tour(tmp_path, redis, shape)
+
+
+@pytest.mark.slow
+def test_the_tour_where_children_are_spawned(tmp_path, redis):
+    take_tour(tmp_path, redis, "plain", MACOS["PYTHONPATH"])
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from celery_strategies.cli import strategies
 from celery_strategies.cli.jobs import jobs
 from tests.docs.page import PAGES, Block, PageRunner, extract_code, parse_blocks, parse_examples
 from tests.support.redis_cluster import RedisCluster
-from tests.support.worker import ROOT
+from tests.support.worker import MACOS, ROOT
 from tools.environment import NO_VENV
 
 #: These runs need none of the other libraries.
@@ -56,6 +56,17 @@ def runner(redis, start_redis, blocks, tmp_path, tmp_path_factory) -> Iterator[P
 @pytest.mark.parametrize(("page", "blocks"), EXAMPLES.values(), ids=list(EXAMPLES))
 def test_page_examples_run(runner: PageRunner, page: Path, blocks: list[Block]) -> None:
     runner.run_page(page, install=page.name == "tutorial.md", blocks=blocks)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("page", "blocks"), [EXAMPLES["README.md"], EXAMPLES["README.md-2"]], ids=["1", "2"]
+)
+def test_the_readme_works_where_children_are_spawned(
+    runner: PageRunner, page: Path, blocks: list[Block]
+) -> None:
+    runner.env.update(MACOS)
+    runner.run_page(page, install=False, blocks=blocks)
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ import pytest
 
 from tests.support.redis_server import free_port
 from tests.support.waiting import wait_until
+from tests.support.worker import MACOS
 from tests.web.client import get_text
 from tools import environment
 from tools.environment import ROOT
@@ -36,8 +37,10 @@ def is_on_page(port: int, path: str, pattern: str) -> bool:
         return bool(re.search(pattern, get_text(response.read().decode())))
 
 
-def test_example_matches_the_readme():
-    output = subprocess.check_output([sys.executable, ROOT / "example_project/run.py"], text=True)
+@pytest.mark.parametrize("env", [{}, MACOS], ids=["fork", "spawn"])
+def test_example_matches_the_readme(env):
+    command = [sys.executable, ROOT / "example_project/run.py"]
+    output = subprocess.check_output(command, text=True, env={**os.environ, **env})
     for page in ("README.md", "example_project/README.md"):
         assert read_documented_output(page) in output
     assert "refund A1 B1 A2 B2 A3" in output  # From the Kombu program.

@@ -1,0 +1,124 @@
+"""A celeryconfig alone gives the strategies, priority levels, fair share, standby workers and ordered queues.
+
+The app never mentions the package. Each producer is a process of its own, as a web server is.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+from tests.support.worker import project_environment
+
+CELERYCONFIG = """\
+import celery_strategies
+
+BROKER_URL = {url!r}
+CELERY_IMPORTS = ["celery_strategies", "handlers"]
+
+CELERY_STRATEGIES_RANKS = {{"alerts": 1, "reports": 2}}
+CELERY_STRATEGIES_PRIORITY_LEVELS = {{"reports": 3}}
+CELERY_STRATEGIES_FAIR_SHARE = lambda job: {{"a": ("acme", 3), "b": "bolt"}}.get(job.kwargs.get("by"))
+CELERY_STRATEGIES_EVENT_FAIR_SHARE = lambda topic, payload: payload[0]
+CELERY_STRATEGIES_SINGLE_ACTIVE_CONSUMER = ["ledger"]
+CELERY_STRATEGIES_LEASE = 3
+"""
+PROJECT = """\
+import time
+from celery import Celery
+from redis import Redis
+
+app = Celery("proj")
+app.config_from_object("celeryconfig")
+journal = Redis.from_url({url!r})
+
+@app.task
+def work(name, by=None):
+    journal.rpush("log", name)
+
+@app.task(bind=True, acks_late=True, reject_on_worker_lost=True)
+def book(self, number):
+    time.sleep(0.3 / number)  # Later entries would overtake.
+    journal.rpush("log", f"{{number}}:{{self.request.hostname.partition('@')[0]}}")
+
+def send(names, queue, by=None, **options):
+    for name in names.split():
+        work.apply_async([name], {{"by": by}}, queue=queue, **options)
+"""
+HANDLERS = """\
+from celery_strategies.topics import EventBus
+from proj import app, journal
+
+bus = EventBus(app)
+
+@bus.on("orders.*", queue="billing", rank=0)
+def bill(topic, payload):
+    journal.rpush("log", payload)
+"""
+ORDERS = {
+    "priority": "alert alert report email email email",
+    "round_robin": "alert report email alert email email",
+    "max_len": "email alert email alert report email",
+    "min_len": "report alert alert email email email",
+}
+
+
+def test_a_celeryconfig_gives_every_way_to_order_jobs(redis, start_worker, log, tmp_path):
+    for name, text in {"celeryconfig": CELERYCONFIG, "proj": PROJECT, "handlers": HANDLERS}.items():
+        (tmp_path / f"{name}.py").write_text(text.format(url=redis.url))
+    workers = []
+
+    def produce(code):
+        command = [sys.executable, "-c", f"from proj import *; {code}"]
+        subprocess.run(command, cwd=tmp_path, env=project_environment(redis.url, {}), check=True)
+
+    def start(queues, *options, **keywords):
+        workers.append(start_worker(queues, *options, project="proj", **keywords))
+        return workers[-1]
+
+    def take_log(count):
+        entries = log.wait(count)
+        redis.client.delete("log")
+        return " ".join(entries)
+
+    # The four strategies, of which `priority` is the default.
+    for strategy, order in ORDERS.items():
+        produce(
+            "send('email ' * 3, 'emails'); send('report', 'reports'); send('alert ' * 2, 'alerts')"
+        )
+        options = () if strategy == "priority" else ("--strategy", strategy)
+        worker = start("emails,reports,alerts", *options)
+        assert take_log(6) == order
+        assert worker.end() == 0
+
+    # A subscription has a rank, and its events have tenants. Levels are strict, and tenants share each by weight.
+    produce(
+        "send('low', 'reports', priority=2); send('a ' * 6, 'reports', 'a'); send('b b', 'reports', 'b');"
+        "send('urgent', 'reports', 'b', priority=0);"
+        "from handlers import bus; [bus.publish('orders.new', name) for name in ('x1', 'x2', 'y1')]"
+    )
+    worker = start("reports,billing")
+    assert take_log(13) == "x1 y1 x2 urgent a a a b a a a b low"
+    assert worker.end() == 0
+
+    # The worker with the higher consumer priority runs an ordered queue, until it is gone.
+    standby = start("ledger", "-n", "standby@test", slots=2)
+    primary = start("ledger", "-n", "primary@test", "--consumer-priority", "10", slots=2)
+    standby.wait_for_line("Standing by")
+    produce("[book.apply_async([number], queue='ledger') for number in (1, 2, 3)]")
+    assert take_log(3) == "1:primary 2:primary 3:primary"
+    assert primary.end() == 0
+    produce("[book.apply_async([number], queue='ledger') for number in (4, 5, 6)]")
+    assert take_log(3) == "4:standby 5:standby 6:standby"
+
+    assert not any(
+        "System check (setup)" in each.log() or "System check (fair" in each.log()
+        for each in workers
+    )
+
+    # Groups and fair share exclude each other.
+    with (tmp_path / "celeryconfig.py").open("a") as file:
+        file.write("CELERY_STRATEGIES_GROUP_MODE = 'fifo'\n")
+    worker = start("ledger", wait=False)
+    assert worker.wait() == 1
+    assert "must not be set together with CELERY_STRATEGIES_FAIR_SHARE" in worker.log()
