@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -100,7 +101,7 @@ def show_failover() -> None:
             tasks.post_entry.delay(number)
         print_order("both alive", 3)
         time.sleep(0.1)  # Interrupt entry 4, rather than the acknowledgement of entry 3.
-        primary.process.kill()
+        os.killpg(primary.process.pid, signal.SIGKILL)  # The worker and its children.
         print_order("primary killed", 3)
 
 

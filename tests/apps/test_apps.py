@@ -143,7 +143,7 @@ def test_the_tour(tmp_path, redis, shape):
 
 @pytest.mark.slow
 def test_the_tour_where_children_are_spawned(tmp_path, redis):
-    take_tour(tmp_path, redis, "plain", MACOS["PYTHONPATH"])
+    take_tour(tmp_path, redis, "included_module", MACOS["PYTHONPATH"])
 
 
 @pytest.mark.slow

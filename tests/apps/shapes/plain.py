@@ -5,5 +5,5 @@ from celery import Celery
 from tests.apps.tour import SETTINGS, Tour, adopt
 
 app = Celery("shop", config_source=SETTINGS)
-adopt(app, lambda job: job.argument("customer"))
+adopt(app)
 tour = Tour(app)
