@@ -6,6 +6,8 @@ and the name of its module. It then sees the globals of that module in the new p
 
 Some callables cannot be copied at all, such as an object that holds a lock. The new process then imports the module
 that creates the app, and takes the callable from there.
+
+Only these callables are treated in this way. The rest of the app is pickled as it would be without this package.
 """
 
 from __future__ import annotations
@@ -14,43 +16,53 @@ import io
 import pickle
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from copy import copy
 from functools import cached_property, partial
 from importlib import import_module
 from operator import attrgetter
-from types import CellType, CodeType, FunctionType
+from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
 
 import cloudpickle
 from celery import Celery, current_app
+from celery.utils.imports import cwd_in_path
 
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.settings import read_settings
-from celery_strategies.upstream.app import unwrap_app
+from celery_strategies.upstream.app import keep_current_app, unwrap_app, wrap_pickled_settings
 
 #: What a function has besides its code, its globals and its closure.
 FUNCTION_ATTRIBUTES = ("__name__", "__qualname__", "__module__", "__defaults__", "__kwdefaults__")
 
 
 def make_picklable(app: Celery) -> None:
-    """Make ``pickle`` use :func:`dumps` for an app, whenever a setting of this package holds a callable."""
-
-    def reduce(protocol: int) -> object:
-        if _find_callables(app):
-            return pickle.loads, (dumps(app, app),)
-        return type(app).__reduce_ex__(app, protocol)
-
-    vars(app)["__reduce_ex__"] = reduce
+    """Make each later pickle of an app have a :class:`LazyCallable` for each callable in our settings."""
+    wrap_pickled_settings(app, partial(replace_callables, app))
 
 
-def dumps(value: object, app: Celery) -> bytes:
-    """Pickle an app, or a part of its configuration. ``pickle.loads`` reads the result."""
-    return _SettingsPickler(app).dumps(value)
+def replace_callables(app: Celery, source: Any) -> Any:
+    """Return an app's assigned settings or its configuration object, with our callables replaced in a copy.
 
-
-def _find_callables(app: Celery) -> dict[int, str]:
-    """Return the field of ``Settings`` that holds each callable, by the callable's ``id()``."""
-    settings = vars(read_settings(app.conf)[0])
-    return {id(value): name for name, value in settings.items() if callable(value)}
+    A module, a class or a name is returned as it is, since the new process imports it.
+    """
+    if isinstance(source, ModuleType | type):
+        return source
+    values = source if isinstance(source, Mapping) else getattr(source, "__dict__", {})
+    replacements = {
+        key: _make_lazy(app, name, value)
+        for name, setting in vars(read_settings(app.conf)[0]).items()
+        if callable(setting)
+        for key, value in values.items()
+        if value is setting
+    }
+    if not replacements:
+        return source
+    if isinstance(source, Mapping):
+        return {**source, **replacements}
+    replaced = copy(source)
+    vars(replaced).update(replacements)
+    return replaced
 
 
 class LazyCallable:
@@ -65,7 +77,11 @@ class LazyCallable:
 
     @cached_property
     def _callable(self) -> Callable[..., object]:
-        return self._load()
+        # The callable's module may create an app, which must not take the place of the one that runs the jobs.
+        with keep_current_app(), cwd_in_path():
+            # A child has done this. The process of `worker -B` has not, and so Django is not set up there.
+            current_app.loader.init_worker()
+            return self._load()
 
     def __call__(self, *args: object) -> object:
         return self._callable(*args)
@@ -74,8 +90,18 @@ class LazyCallable:
         return LazyCallable, (self._load,)
 
 
-class _Pickler(cloudpickle.CloudPickler):
-    """Like cloudpickle, but leaves out the globals of a function whose module the other process can import."""
+def _make_lazy(app: Celery, name: str, value: object) -> LazyCallable:
+    """Return what stands for the callable of a setting. Raise ImproperlyConfigured if no process could load it."""
+    try:
+        return LazyCallable(partial(pickle.loads, _ModulePickler(app).dumps(value)))
+    except Exception as error:  # Pickling raises many kinds.
+        if places := _find_places(app):
+            return LazyCallable(partial(_import_setting, places, name))
+        raise _cannot_pass(name, "no module has the app as a global variable") from error
+
+
+class _CopyPickler(cloudpickle.CloudPickler):
+    """Copies a callable with the globals that it uses. If it refers to the app, it gets that of the new process."""
 
     def __init__(self, app: Celery) -> None:
         self._file = io.BytesIO()
@@ -88,44 +114,28 @@ class _Pickler(cloudpickle.CloudPickler):
         return self._file.getvalue()
 
     def reducer_override(self, value: Any) -> Any:
-        if isinstance(value, FunctionType) and not _is_found_by_name(value):
-            module = value.__globals__.get("__name__", "")
-            if _is_importable(module) and vars(sys.modules[module]) is value.__globals__:
-                attributes = {name: getattr(value, name) for name in FUNCTION_ATTRIBUTES}
-                arguments = module, value.__code__, value.__closure__
-                return _build_function, arguments, (vars(value), attributes)
-        return super().reducer_override(value)
-
-
-class _CallablePickler(_Pickler):
-    """Pickles the callable of one setting. If that refers to the app, it gets the app of the other process."""
-
-    def reducer_override(self, value: Any) -> Any:
         if value is self.app:
             return _get_current_app, ()
         return super().reducer_override(value)
 
 
-class _SettingsPickler(_Pickler):
-    """Pickles an app, with a :class:`LazyCallable` in place of each callable in the settings of this package."""
-
-    def __init__(self, app: Celery) -> None:
-        super().__init__(app)
-        self._callables = _find_callables(app)
+class _ModulePickler(_CopyPickler):
+    """Leaves out the globals of a function whose module the new process can import."""
 
     def reducer_override(self, value: Any) -> Any:
-        if value is self.app:
-            return value.__reduce__()
-        if id(value) not in self._callables:
+        if not isinstance(value, FunctionType) or _is_found_by_name(value):
             return super().reducer_override(value)
-        try:
-            load = partial(pickle.loads, _CallablePickler(self.app).dumps(value))
-        except Exception as error:  # Pickling raises many kinds.
-            name = self._callables[id(value)]
-            if not (places := _find_places(self.app)):
-                raise _cannot_pass(name, "no module has the app as a global variable") from error
-            load = partial(_import_setting, places, name)
-        return LazyCallable, (load,)
+        module = value.__globals__.get("__name__", "")
+        if not _is_importable(module) or vars(sys.modules[module]) is not value.__globals__:
+            return super().reducer_override(value)
+        # The new process runs the main script again, but not its block `if __name__ == "__main__"`.
+        fallback = None
+        if module == "__main__":
+            with suppress(Exception):
+                fallback = _CopyPickler(self.app).dumps(value)
+        attributes = {name: getattr(value, name) for name in FUNCTION_ATTRIBUTES}
+        arguments = module, value.__code__, value.__closure__, fallback
+        return _build_function, arguments, (vars(value), attributes)
 
 
 def _is_found_by_name(function: FunctionType) -> bool:
@@ -164,9 +174,23 @@ def _cannot_pass(name: str, reason: str) -> ImproperlyConfigured:
 
 
 def _build_function(
-    module: str, code: CodeType, closure: tuple[CellType, ...] | None
+    module: str, code: CodeType, closure: tuple[CellType, ...] | None, fallback: bytes | None
 ) -> FunctionType:
-    return FunctionType(code, vars(import_module(module)), closure=closure)
+    """Return a function of a module. *fallback* is a pickled copy, which supplies the globals that the module lacks."""
+    namespace = vars(import_module(module))
+    if module == "__main__":
+        # billiard fills that module with a copy of the script's globals. The script's functions have the real ones.
+        functions = (value for value in namespace.values() if type(value) is FunctionType)
+        own = (
+            each.__globals__
+            for each in functions
+            if each.__globals__.get("__name__") == "__mp_main__"
+        )
+        namespace = next(own, namespace)
+    if fallback is not None:
+        for name, value in pickle.loads(fallback).__globals__.items():
+            namespace.setdefault(name, value)
+    return FunctionType(code, namespace, closure=closure)
 
 
 def _get_current_app() -> Celery:

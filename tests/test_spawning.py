@@ -7,16 +7,18 @@ import pickle
 import subprocess
 import sys
 import threading
+from contextlib import closing
 
 import pytest
 from celery import Celery
 
 from celery_strategies import ImproperlyConfigured, setup
+from tests.support.processes import ProcessTree
 from tests.support.worker import MACOS, project_environment
 
 #: The tenant function of each case returns the value of ``state``, which only the new process sets.
 MODULE = """
-import contextvars, functools, threading
+import contextvars, functools, threading, types
 from celery import Celery
 from celery_strategies import setup
 
@@ -50,6 +52,7 @@ CASES = {
     "two on a line": "setup(app, tenant=[lambda job: 'no', lambda job: state.get(), lambda job: 'no'][1])",
     "assigned": "app.conf.strategies_fair_share = lambda job: state.get()",
     "in a dict": "app.config_from_object({'strategies_fair_share': lambda job: state.get()})",
+    "in an object": "app.config_from_object(types.SimpleNamespace(strategies_fair_share=lambda job: state.get()))",
     "nested": "setup(app, tenant=create(''))",
     "partial": "setup(app, tenant=functools.partial(lambda _, job: state.get(), 1))",
     "refers to the app": "setup(app, tenant=create_with_app(app))",
@@ -90,6 +93,63 @@ def parent():
 def child():
     write(child.request.headers["fair_key"])
 """
+#: No task imports the module of the app, so a spawned child first imports it for the tenant function.
+APP_BESIDE_TASKS = """
+from tests.support.project import app as base
+from celery import Celery
+from celery_strategies import setup
+
+app = Celery("proj", include=["shared"], changes=dict(base.conf.changes))
+setup(app, tenant=lambda job: "acme")
+"""
+SHARED_TASKS = """
+import os
+from celery import shared_task
+from redis import Redis
+
+@shared_task(name="parent")
+def parent():
+    child.delay()
+
+@shared_task(name="child")
+def child():
+    Redis.from_url(os.environ["URL"]).rpush("log", child.request.headers["fair_key"])
+"""
+SCRIPT = """
+import os, sys
+from celery import Celery, Task, signals
+from redis import Redis
+from celery_strategies import current_tenant, setup
+
+class Flaky(Exception): pass
+class Base(Task):
+    autoretry_for = (Flaky,)
+    default_retry_delay = 0
+
+app = Celery("script", broker=os.environ["URL"], task_cls=Base)
+app.conf.update(task_default_queue="jobs", worker_proc_alive_timeout=60)
+process = "parent"
+
+@signals.worker_process_init.connect
+def initialize(**_):
+    global process
+    process = "child"
+
+@app.task(name="parent", bind=True)
+def parent(self):
+    if not self.request.retries:
+        raise Flaky
+    self.app.send_task("child")  # On macOS, the script's global `app` is another one in a stock child.
+
+@app.task(name="child")
+def child():
+    Redis.from_url(os.environ["URL"]).rpush("log", current_tenant())
+
+if __name__ == "__main__":
+    prefix = "set in the "
+    setup(app, tenant=lambda job: prefix + process)
+    app.worker_main(["worker", "-c", "1", "-P", sys.argv[1], "--without-mingle"])
+"""
 
 
 @pytest.mark.slow
@@ -127,3 +187,25 @@ def test_a_worker_spawns_its_processes_with_lambdas_in_the_settings(
     if not options:
         app.send_task("parent", ignore_result=True)
     assert log.wait(1, timeout=60)[0] == "child"
+
+
+def test_loading_a_callable_keeps_the_app_that_runs_the_jobs(
+    start_worker, app, redis, log, tmp_path, stock
+):
+    (tmp_path / "proj.py").write_text(APP_BESIDE_TASKS)
+    (tmp_path / "shared.py").write_text(SHARED_TASKS)
+    env = {**MACOS, "URL": redis.url}
+    start_worker(project="proj", script=True, stock=stock, env=env, worker_proc_alive_timeout=60)
+    app.send_task("parent", ignore_result=True)
+    assert log.wait(1, timeout=60) == ["acme"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "strategies"])
+def test_a_script_keeps_its_classes_and_its_globals(app, redis, log, tmp_path, pool):
+    (tmp_path / "script.py").write_text(SCRIPT)
+    env = {**project_environment(redis.url, {}), **MACOS, "URL": redis.url}
+    app.send_task("parent", ignore_result=True)
+    command = [sys.executable, "script.py", pool]
+    with closing(ProcessTree(command, tmp_path / "log", env, cwd=tmp_path)):
+        assert log.wait(1, timeout=90) == ["set in the child"]

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeAlias
 
-from celery import Celery, Task
+from celery import Celery, Task, _state, current_app
 from celery._state import _get_active_apps, _task_stack  # type: ignore[attr-defined]
 from celery.backends.base import DisabledBackend
 from kombu.utils.json import dumps
@@ -48,6 +48,29 @@ def unwrap_created_app(app: Any) -> Celery:
     """Unwrap an app, unless it is Celery's fallback app. A factory may then have yet to create the project's own."""
     unwrapped = unwrap_app(app)
     return app if unwrapped.main == "default" else unwrapped
+
+
+@contextmanager
+def keep_current_app() -> Iterator[None]:
+    """Restore the current and the default app after a block, in which a module may create another."""
+    current = unwrap_app(current_app)
+    default = vars(_state)["default_app"]
+    try:
+        yield
+    finally:
+        current.set_current()
+        if default is not None:
+            default.set_default()
+
+
+def wrap_pickled_settings(app: Any, wrap: Callable[[Any], object]) -> None:
+    """Whenever an app is pickled or copied, pass its assigned settings and its configuration object through *wrap*."""
+
+    def get_arguments() -> dict[str, object]:
+        arguments = type(app).__reduce_keys__(app)
+        return arguments | {name: wrap(arguments[name]) for name in ("changes", "config_source")}
+
+    vars(app)["__reduce_keys__"] = get_arguments
 
 
 def find_running_request() -> tuple[Task, object] | None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pickle
 from collections.abc import Callable
 from contextlib import closing, suppress
-from functools import partial
 
+import cloudpickle
 from celery import Celery, bootsteps
 from celery.concurrency.base import BasePool
 from celery.utils.imports import symbol_by_name
@@ -151,8 +151,8 @@ def _validate_start_method(worker: WorkController) -> None:
         "cannot be pickled for a child that is spawned (worker_pool_start_method, and the default on macOS): "
         "set it in a configuration module, or use an import path"
     )
-    for name, value in worker.app.conf.changes.items():
-        _validate_picklable(name, value, partial(spawning.dumps, app=worker.app), rule)
+    for name, value in spawning.replace_callables(worker.app, worker.app.conf.changes).items():
+        _validate_picklable(name, value, cloudpickle.dumps, rule)
 
 
 def _validate_picklable(

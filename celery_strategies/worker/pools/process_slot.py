@@ -194,8 +194,15 @@ class SlotWorker(Worker):
         fds = (*self.config.worker.inherited_fds, self.config.message_fd)
         for fd in fds:
             DupFd(fd)  # Makes the process that is being spawned inherit the descriptor.
-        # Unlike pickle, cloudpickle accepts classes that are created at run time, as a consumer class may be.
-        return _load_spawned_worker, (cloudpickle.dumps(self.config), fds)
+        try:
+            config = pickle.dumps(
+                self.config
+            )  # As for a stock child, which finds the main script's classes by name.
+        except Exception:  # Pickling raises many kinds.
+            config = cloudpickle.dumps(
+                self.config
+            )  # This also accepts a lambda in Celery's own settings.
+        return _load_spawned_worker, (config, fds)
 
     def contribute_to_object(self, obj: Worker) -> Worker:
         """Declare that there are no pipes."""
@@ -244,7 +251,7 @@ class SlotWorker(Worker):
             process_destructor(pid, exit_code)
             if self._worker_state is not None and self._worker_state.stopping:
                 _wait_for_threads(SHUTDOWN_THREAD_TIMEOUT)
-            elif exit_code in (EX_OK, EX_RECYCLE):
+            else:
                 _wait_for_threads(REPLACEMENT_THREAD_TIMEOUT)
         finally:
             os._exit(exit_code)
