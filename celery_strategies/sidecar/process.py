@@ -77,8 +77,8 @@ class SidecarProcess:
         self.on_lock_state: Callable[[LockState], None] | None = None
         #: Why the sidecar cannot start, once there will be no further attempt. The worker must then stop.
         self.failure: str | None = None
-        self._failed_starts = 0
-        #: The standard output of the current process.
+        self._starts = 0
+        #: The standard output of all processes. That of the current one begins at ``_output_start``.
         self._output_fd = create_anonymous_file()
         self._start()
 
@@ -116,8 +116,7 @@ class SidecarProcess:
     def _start(self) -> None:
         """Start the process with a new notice pipe, and send it its configuration."""
         self._started_at = time.monotonic()
-        os.truncate(self._output_fd, 0)
-        os.lseek(self._output_fd, 0, os.SEEK_SET)
+        output_start = os.lseek(self._output_fd, 0, os.SEEK_END)
         read_fd, write_fd = os.pipe()
         try:
             self._process = subprocess.Popen(
@@ -133,6 +132,8 @@ class SidecarProcess:
             raise
         finally:
             os.close(write_fd)
+        self._starts += 1
+        self._output_start = output_start
         self._notices = NoticeReader(read_fd)
         assert self._process.stdin is not None
         # If the process has already been killed, supervise() restarts it.
@@ -142,14 +143,12 @@ class SidecarProcess:
     def _restart(self) -> None:
         """Replace a sidecar that has exited, or set ``failure``. If no process can be created, try again later."""
         reason = self._describe_exit()
-        if not self._worker.has_sidecar_run:
-            self._failed_starts += 1
-            if self._failed_starts >= MAX_FAILED_STARTS:
-                self.failure = (
-                    "the sidecar process, which runs countdowns and recovers lost jobs, cannot start. "
-                    f"It has exited {self._failed_starts} times, the last time with {reason}"
-                )
-                return
+        if not self._worker.has_sidecar_run and self._starts >= MAX_FAILED_STARTS:
+            self.failure = (
+                "the sidecar process, which runs countdowns and recovers lost jobs, cannot start. "
+                f"It has exited {self._starts} times, the last time with {reason}"
+            )
+            return
         logger.warning("The sidecar process exited with %s. Restarting it", reason)
         old_notices = self._notices
         try:
@@ -161,7 +160,9 @@ class SidecarProcess:
 
     def _describe_exit(self) -> str:
         """Return the exit code of the process, and the error that it has printed, if any."""
-        output = os.pread(self._output_fd, 4096, 0).decode(errors="replace").strip()
+        output = (
+            os.pread(self._output_fd, 4096, self._output_start).decode(errors="replace").strip()
+        )
         code = self._process.returncode
         return f"{code} ({truncate_line(output)})" if output else str(code)
 
