@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import sys
+from contextlib import redirect_stdout
 from typing import Any
 from weakref import WeakSet
 
@@ -13,7 +15,10 @@ from celery import Celery
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.errors import StrategiesError
 from celery_strategies.settings import read_settings
+from celery_strategies.settings.loader import DEFAULTS_KEY
 from celery_strategies.upstream.app import has_config_source
+
+logger = logging.getLogger(__name__)
 
 #: Only a project's own app has a setting with one of these words. A script may well set a time zone or a serializer.
 PROJECT_SETTINGS = re.compile(r"strategies|imports|include|queue|routes|schedule", re.IGNORECASE)
@@ -24,9 +29,16 @@ named_apps = WeakSet[Celery]()
 
 
 def load_django_apps(app: Celery) -> None:
-    """Set up Django, as a worker does, if the app has no fair share yet. An ``AppConfig`` may call ``setup()``."""
-    if "DJANGO_SETTINGS_MODULE" in os.environ and not read_settings(app.conf)[0].fair_share:
-        import_task_names(app)
+    """Set up Django, as a worker does, if the app may still be waiting for an ``AppConfig`` to call ``setup()``."""
+    if "DJANGO_SETTINGS_MODULE" not in os.environ or "django" not in sys.modules:
+        return
+    if app.conf.get(DEFAULTS_KEY) or read_settings(app.conf)[0].fair_share:
+        return
+    try:
+        with redirect_stdout(sys.stderr):  # The command's output may be JSON.
+            sys.modules["django"].setup()
+    except (Exception, SystemExit) as error:  # The apps may need a worker's environment.
+        logger.warning("Continuing without Django's apps, which cannot be loaded: %r", error)
 
 
 def require_transport_options(app: Celery) -> None:

@@ -5,6 +5,7 @@ Subcommands (and Rich) are imported on demand. Celery finds the group through ``
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Mapping
 from importlib import import_module
 
@@ -13,7 +14,7 @@ import click
 from celery_strategies.admin.bare_app import load_django_apps, named_apps
 from celery_strategies.cli.options import Group, get_app_option
 from celery_strategies.cli.output import wrap_error
-from celery_strategies.cli.tables import sanitize as sanitize
+from celery_strategies.cli.tables import sanitize
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.upstream.app import unwrap_app
 
@@ -59,7 +60,7 @@ class LazyGroup(Group):
 
     def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
         if name not in COMMANDS:
-            ctx.fail(f"unknown command {name}; {suggest_name(name, COMMANDS)}")
+            ctx.fail(f"unknown command {sanitize(name)}; {suggest_name(name, COMMANDS)}")
         module = import_module(f"{__name__}.{COMMANDS[name]}")
         command: click.Command = getattr(module, name.replace("-", "_"))
         return command
@@ -76,6 +77,7 @@ def strategies(**_preload_options: object) -> None:
     """Inspect and control the queues of workers that run with -P strategies."""
     context = click.get_current_context().obj
     context.app = unwrap_app(context.app)
-    load_django_apps(context.app)
+    if "--help" not in sys.argv:
+        load_django_apps(context.app)
     if get_app_option():
         named_apps.add(context.app)
