@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from difflib import SequenceMatcher
 from pathlib import Path
 
 from celery import Celery
@@ -14,16 +14,17 @@ from celery import Celery
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.errors import truncate_line
 from celery_strategies.settings import Settings
-from celery_strategies.settings.loader import find_configured, find_misplaced_keys
+from celery_strategies.settings.loader import find_misplaced_keys
+from celery_strategies.upstream.app import has_config_source
 
-#: How alike a word and its misspelling are at least, from 0 to 1. "ledger" and "legder" have 0.83.
-MIN_SIMILARITY = 0.8
+#: Shorter words that differ by a letter are rather two names, such as "us" and "uk".
+MIN_WORD_LENGTH = 4
 
 
 @register("app")
 def check_celeryconfig(app: Celery, *_: object) -> Iterator[Finding]:
-    """Warn if the working directory has a celeryconfig with our settings, and the app has none."""
-    if "celeryconfig" in sys.modules or find_configured(app.conf):
+    """Warn if the working directory has a celeryconfig with our settings, and the app loads no configuration."""
+    if "celeryconfig" in sys.modules or has_config_source(app):
         return
     with suppress(OSError):
         if b"strategies_" in Path("celeryconfig.py").read_bytes().lower():
@@ -60,7 +61,7 @@ def find_unknown_queues(
             message = f"{setting} names the queue {name}, which nothing else uses"
             others = sorted(set(known).difference(names))
             if similar := next((other for other in others if _is_misspelling(name, other)), None):
-                yield Finding.warning("setup", message, f"did you mean {similar}?")
+                yield Finding.warning("setup", message, f"did you mean {shlex.quote(similar)}?")
             elif not only_misspelt:
                 queues = truncate_line(", ".join(sorted(known)))
                 hint = f"correct the name, or start a worker for it. The queues in use are {queues}"
@@ -103,6 +104,11 @@ def _is_misspelling(name: str, other: str) -> bool:
 
 
 def _is_similar_word(word: str, other: str) -> bool:
-    if word.isdigit() or word[0] != other[0]:
+    """Return whether two words are equal, or if one letter after the first is added, replaced or moved by one."""
+    if word.isdigit() or word[0] != other[0] or max(len(word), len(other)) < MIN_WORD_LENGTH:
         return word == other
-    return SequenceMatcher(None, word, other).ratio() >= MIN_SIMILARITY
+    while word and other and word[0] == other[0]:
+        word, other = word[1:], other[1:]
+    while word and other and word[-1] == other[-1]:
+        word, other = word[:-1], other[:-1]
+    return max(len(word), len(other)) <= 1 or (len(word) == 2 and word == other[::-1])

@@ -18,7 +18,8 @@ from celery.utils.log import get_logger
 from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.errors import truncate_line
-from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, CheckName, Settings
+from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, CheckName
+from celery_strategies.settings.loader import spell_key
 from celery_strategies.utils import is_number
 
 logger = get_logger(__name__)
@@ -26,6 +27,10 @@ logger = get_logger(__name__)
 LOAD_THE_PACKAGE = (
     "Call celery_strategies.setup() where the app is created, or put `import celery_strategies` in your "
     "celeryconfig: producers do not load CELERY_IMPORTS"
+)
+EITHER_TENANTS_OR_GROUPS = (
+    "Groups and fair share exclude each other. "
+    "To keep each tenant's order, use fair share with a single active consumer"
 )
 
 
@@ -38,6 +43,7 @@ class Mistake(IntFlag):
     FAIR_SHARE_OFF = auto()
     GROUPS_OFF = auto()
     OPTION_FOR_HEADER = auto()
+    MISSPELT_HEADER = auto()
     UNUSABLE_NAME = auto()
     UNUSABLE_WEIGHT = auto()
 
@@ -51,7 +57,14 @@ class MessageChecker:
         self._worker = context.table.worker
         steps = (app.conf.broker_transport_options or {}).get("priority_steps")
         self._steps = sorted(steps or DEFAULT_PRIORITY_STEPS)
-        self._has_resolver = _has_resolver(context.settings)
+        self._misspellings = _get_misspellings(context.settings.tenant_header)
+        #: The settings that hints name, as the app would spell them.
+        self._keys = {
+            name: spell_key(app.conf, name)
+            for name in ("fair_share", "group_mode", "priority_levels")
+        }
+        #: The number of priority levels of each queue.
+        self._levels: dict[str, int | None] = {}
         #: The first priority that was seen in each queue and step of Kombu's.
         self._priorities: dict[tuple[str, int], int] = {}
 
@@ -59,8 +72,7 @@ class MessageChecker:
         """Check a message of a queue. *fields* has the name and the id of its task."""
         if self._settings.has_tenant_header:
             self._check_tenant(message, fields)
-        else:
-            self._check_unused_headers(message.headers, fields)
+        self._check_unused_headers(message.headers, fields)
         self._check_priority(queue, message.properties, fields)
 
     def _check_tenant(self, message: Any, fields: Mapping[str, Any]) -> None:
@@ -78,7 +90,10 @@ class MessageChecker:
             problem = f"was published with the option {header}, which has no effect"
             hint = f"Pass a header instead, as in apply_async(headers={{{header!r}: 'acme'}})"
             self._warn(Mistake.OPTION_FOR_HEADER, check, fields, problem, hint)
-        elif self._has_resolver and SENT_AT_HEADER not in headers and header not in headers:
+        elif misspelt := headers.keys() & self._misspellings:
+            problem = f"has the header {min(misspelt)}, which has no effect"
+            self._warn(Mistake.MISSPELT_HEADER, check, fields, problem, f"Did you mean {header}?")
+        elif settings.has_resolver and SENT_AT_HEADER not in headers and header not in headers:
             problem = f"has no tenant or group, because {_describe_producer(fields)}"
             self._warn(Mistake.PACKAGE_NOT_LOADED, check, fields, problem, LOAD_THE_PACKAGE)
         weight = headers.get(settings.fair_weight_header)
@@ -87,15 +102,20 @@ class MessageChecker:
             self._warn(Mistake.UNUSABLE_WEIGHT, check, fields, problem, "Use a positive number")
 
     def _check_unused_headers(self, headers: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
-        """Check for a tenant or a group in an app that has neither. An app with one of them cannot have the other."""
+        """Check for a tenant in an app without fair share, and for a group in an app without groups."""
         settings = self._settings
-        if headers.get(settings.fair_key_header) is not None:
+        has_tenants = settings.has_tenant_header and not settings.group_mode
+        if not has_tenants and headers.get(settings.fair_key_header) is not None:
             problem = f"has the header {settings.fair_key_header}, but fair share is off"
-            hint = "Set strategies_fair_share = True"
+            hint = f"Set {self._keys['fair_share']} = True"
+            if settings.group_mode:
+                hint = EITHER_TENANTS_OR_GROUPS
             self._warn(Mistake.FAIR_SHARE_OFF, "fair share", fields, problem, hint)
-        if headers.get(settings.group_key_header) is not None:
+        if not settings.group_mode and headers.get(settings.group_key_header) is not None:
             problem = f"has the header {settings.group_key_header}, but groups are off"
-            hint = "To run each group in order, set strategies_group_mode = 'fifo'"
+            hint = f"To run each group in order, set {self._keys['group_mode']} = 'fifo'"
+            if has_tenants:
+                hint = EITHER_TENANTS_OR_GROUPS
             self._warn(Mistake.GROUPS_OFF, "order", fields, problem, hint)
 
     def _check_priority(
@@ -105,15 +125,20 @@ class MessageChecker:
         priority = properties.get("priority") or 0
         if not isinstance(priority, int):
             return
-        levels = self._settings.get_priority_levels(queue)
-        if levels is None:
+        if queue not in self._levels:
+            declared = self._app.amqp.queues.get(queue, queue)
+            self._levels[queue] = self._settings.get_priority_levels(declared)
+        if (levels := self._levels[queue]) is None:
             other = self._priorities.setdefault((queue, bisect(self._steps, priority)), priority)
-            if other != priority and not self._has_max_priority(queue):
+            if other != priority:
                 problem = f"has priority {priority}, which queue {queue} does not tell from {other}"
-                hint = f"Set strategies_priority_levels, or use only the priorities {self._steps}"
+                key = self._keys["priority_levels"]
+                hint = f"Give the queue levels in {key}, or use only the priorities {self._steps}"
                 self._warn(Mistake.PRIORITY_WITHOUT_LEVELS, "priorities", fields, problem, hint)
         elif SENT_AT_PROPERTY not in properties:
-            if not set(range(levels)) <= set(self._steps):
+            # With x-max-priority alone, a stock producer's jobs run as they do on stock Celery.
+            is_configured = self._settings.get_priority_levels(queue) is not None
+            if is_configured and not set(range(levels)) <= set(self._steps):
                 problem = f"ignores the priority levels of queue {queue}, because {_describe_producer(fields)}"
                 self._warn(
                     Mistake.PACKAGE_NOT_LOADED, "priorities", fields, problem, LOAD_THE_PACKAGE
@@ -122,10 +147,6 @@ class MessageChecker:
             problem = f"has priority {priority}, which counts as {levels - 1}, the lowest in queue {queue}"
             hint = f"Use 0 for the most urgent jobs, and at most {levels - 1} for the others"
             self._warn(Mistake.PRIORITY_BEYOND_LEVELS, "priorities", fields, problem, hint)
-
-    def _has_max_priority(self, queue: str) -> bool:
-        """Return whether a queue has priority levels because of its ``x-max-priority``."""
-        return bool(self._settings.get_priority_levels(self._app.amqp.queues.get(queue, queue)))
 
     def _warn(
         self, mistake: Mistake, check: CheckName, fields: Mapping[str, Any], problem: str, hint: str
@@ -136,17 +157,20 @@ class MessageChecker:
         self._worker.logged_mistakes |= mistake
         logger.warning(
             "System check (%s): task %s[%s] %s. Hint: %s",
-            *(check, fields["task"], fields.get("id"), problem, hint),
+            *(check, fields["task"], truncate_line(str(fields.get("id"))), problem, hint),
         )
 
 
-def _has_resolver(settings: Settings) -> bool:
-    """Return whether producers must call a function in the settings to find a job's tenant or group."""
-    return callable(settings.group_key if settings.group_mode else settings.fair_share)
+def _get_misspellings(header: str) -> set[str]:
+    """Return a header's name in other styles: ``fair-key``, ``Fair-Key``, ``fairkey``, ``fairKey`` and ``FAIR_KEY``."""
+    first, *rest = header.split("_")
+    dashed = header.replace("_", "-")
+    camel = first + "".join(map(str.title, rest))
+    return {dashed, dashed.title(), camel.lower(), camel, header.upper()} - {header}
 
 
 def _describe_producer(fields: Mapping[str, Any]) -> str:
-    origin = fields.get("origin", "(unknown)")
+    origin = truncate_line(repr(fields.get("origin")))
     return f"its producer {origin} has not loaded celery_strategies or its settings"
 
 

@@ -431,7 +431,7 @@ def _validate_weight(weight: object) -> float:
     """Return a weight as a number that JSON can hold, or raise ValueError."""
     weight = float(weight) if isinstance(weight, Decimal) else weight
     if not isinstance(weight, (int, float)) or not MIN_WEIGHT <= weight <= MAX_WEIGHT:
-        raise ValueError(f"must have a weight from {MIN_WEIGHT:g} to {MAX_WEIGHT:g}")
+        raise ValueError(f"must have a weight from {MIN_WEIGHT:g} to {MAX_WEIGHT:g}, as a number")
     return weight
 
 

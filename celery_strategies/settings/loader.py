@@ -107,6 +107,14 @@ def find_configured(conf: Mapping[str, object]) -> set[str]:
     return set(_collect_entries(conf)[0])
 
 
+def spell_key(conf: Mapping[str, object], name: str) -> str:
+    """Return the key of a setting in the style of the other keys, such as ``CELERY_STRATEGIES_RANKS``."""
+    for other, entry in _collect_entries(conf)[0].items():
+        if entry.key.isupper():
+            return entry.key.removesuffix(other.upper()) + name.upper()
+    return f"strategies_{name}"
+
+
 def find_misplaced_keys(conf: Mapping[str, object]) -> Iterator[tuple[str, str]]:
     """Yield each key that lacks the prefix ``strategies_`` or misspells it, with the key that was probably meant.
 

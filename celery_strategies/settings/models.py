@@ -287,6 +287,11 @@ class Settings:
         has_limit = self.limits.tenants or self.limits.tenant_default
         return bool(self.fair_share or self.group_mode or has_limit)
 
+    @property
+    def has_resolver(self) -> bool:
+        """Whether producers must call a function in the settings to find a job's tenant or group."""
+        return callable(self.group_key if self.group_mode else self.fair_share)
+
     def sort_by_rank(self, queues: Iterable[str]) -> list[str]:
         """Return queues by rank, lowest first. Those without one go last, and equals keep their order."""
         return sorted(queues, key=lambda queue: self.ranks.get(queue, math.inf))

@@ -245,7 +245,10 @@ def _validate_count_for_queues(
     """Require one positive integer for all queues, or a dict with one per queue."""
     if isinstance(value, Mapping):
         return _validate_integer_per_queue(setting, value, 1, maximum)
-    return _validate_integer(setting, value, 1, maximum)
+    try:
+        return _validate_integer(setting, value, 1, maximum)
+    except ImproperlyConfigured as error:
+        raise ImproperlyConfigured(f"{error.message}, or a dict with one for each queue") from None
 
 
 def _validate_header_name(setting: str, value: object) -> str:
@@ -259,7 +262,7 @@ def _validate_header_name(setting: str, value: object) -> str:
 def _resolve_callable(setting: str, value: object) -> Callable[..., object]:
     """Return a callable, importing it first if ``value`` is an import path."""
     resolved = value
-    if isinstance(value, str):
+    if isinstance(value, str) and re.search("[.:]", value):
         module, _, name = value.replace(":", ".").rpartition(".")
         try:
             # Search the working directory as well, as Celery does for its `imports` setting.
@@ -271,6 +274,16 @@ def _resolve_callable(setting: str, value: object) -> Callable[..., object]:
         requirement = "must be a callable or an import path such as 'proj.module:function'"
         raise invalid_setting(setting, value, requirement)
     return resolved
+
+
+def _validate_fair_share(setting: str, value: object) -> object:
+    """Return True, or a callable, which may be given by its import path."""
+    try:
+        return value is True or _resolve_callable(setting, value)
+    except ImproperlyConfigured as error:
+        if error.__cause__:  # The path cannot be imported.
+            raise
+        raise ImproperlyConfigured(f"{error.message}, or True or False") from None
 
 
 def _validate_strategy(setting: str, value: object) -> object:
@@ -355,7 +368,7 @@ VALIDATORS: dict[str, Validator] = {
     "history": partial(_validate_integer, minimum=0, maximum=10**9),
     "sentinel_pause": _validate_boolean,
     "time_slice": validate_time_slice,
-    "fair_share": lambda setting, value: value is True or _resolve_callable(setting, value),
+    "fair_share": _validate_fair_share,
     "fair_share_by": partial(_validate_choice, choices=("jobs", "time")),
     "fair_key_header": _validate_header_name,
     "fair_weight_header": _validate_header_name,

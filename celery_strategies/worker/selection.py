@@ -89,8 +89,8 @@ def _configure_stock_worker(worker: WorkController, settings: Settings) -> None:
             raise invalid_setting(f"--{option}", value, f"needs {_get_remedy(worker)}")
     if settings != Settings():
         _say_what_is_ignored(worker, settings)
-    if settings != Settings() and _count_levels(worker.app, settings):
-        worker.app.steps["consumer"].add(PriorityLevelsStep)
+        if _count_levels(worker.app, settings):
+            worker.app.steps["consumer"].add(PriorityLevelsStep)
     if get_header_specs(settings):
         add_scopes_to_stock_worker()
     if settings.max_backlog:

@@ -10,7 +10,7 @@ from uuid import UUID
 import pytest
 from celery import Celery
 
-from celery_strategies import Client, JobSelector, checks
+from celery_strategies import Client, JobSelector, checks, setup
 from celery_strategies.settings import load_settings
 from tests.support.project import make_app
 from tests.support.waiting import wait_until
@@ -79,6 +79,10 @@ def test_a_stock_producer_can_pass_a_uuid_and_a_decimal(app, stock_producer, mak
         (FAIR, {"headers": {"fair_key": ""}}, "fair_key is ''", "not empty"),
         (FAIR, {"headers": {"fair_key": "a", "fair_weight": 0}}, "fair_weight 0", "positive"),
         (FAIR, {"headers": {"fair_key": "a", "fair_weight": "high"}}, "'high'", "positive"),
+        (FAIR, {"headers": {"fair-key": "a"}}, "fair-key, which has no effect", "fair_key?"),
+        (FAIR, {"headers": {"group_key": "a"}}, "groups are off", "exclude each other"),
+        ({"strategies_group_mode": "fifo"}, {"headers": {"fair_key": "a"}}, "is off", "exclude"),
+        ({"STRATEGIES_HISTORY": 1}, {"headers": {"fair_key": "a"}}, "off", "STRATEGIES_FAIR_SHARE"),
         (FAIR, {"fair_key": "a"}, "the option fair_key", "headers={'fair_key': 'acme'}"),
     ],
 )
@@ -106,6 +110,7 @@ def test_two_priorities_that_count_as_one_are_named(app, run_jobs):
     [
         ({}, [{}, {"priority": 5}, {"priority": 9}]),
         ({"task_queue_max_priority": 9}, [{"priority": 1}, {"priority": 2}]),
+        ({**LEVELS, "task_queue_max_priority": 9}, [{"priority": 7}]),
         (LEVELS, [{}, {"priority": 0}, {"priority": 2}]),
         (FAIR, [{}, {"headers": {"fair_key": 7, "fair_weight": 0.5}}]),
         ({"strategies_limits": {"tenants": {"*": {"to": 1}}}}, [{"headers": {"fair_key": "a"}}]),
@@ -144,6 +149,8 @@ def test_a_worker_names_a_misspelling_of_its_queue(app, setting, value):
     [
         ("ledger-eu", "ledger-us"),
         ("shard10", "shard11"),
+        ("processing", "preprocessing"),
+        ("high", "higher"),
         ("reports", "exports"),
         ("mail", "mail_bulk"),
     ],
@@ -166,10 +173,10 @@ def test_doctor_names_a_queue_that_no_worker_and_no_job_has(app, make_worker, do
 def test_doctor_says_if_no_job_has_a_tenant(make_worker, send, doctor, clock):
     worker = make_worker(**FAIR)
     assert doctor() == []
-    send("a b", headers={"tenant": "acme"})
+    send("a b c", headers={"tenant": "acme"})
     worker.run_for(clock, 10)
     [finding] = doctor()
-    assert finding.startswith("fair share is on, but 2 jobs started, and none had a tenant")
+    assert finding.startswith("fair share is on, but 3 jobs started, and none had a tenant")
     assert "headers={'fair_key': 'acme'}" in finding
     send("c", tenant="acme")
     worker.run_for(clock, 10)
@@ -212,6 +219,7 @@ def test_a_celeryconfig_that_the_app_has_not_loaded_is_named(app, tmp_path, monk
     monkeypatch.delitem(sys.modules, "celeryconfig", raising=False)
     assert check_app(app) == []
     (tmp_path / "celeryconfig.py").write_text("CELERY_STRATEGIES_FAIR_SHARE = True")
+    setup(app)
     [finding] = check_app(app)
     assert 'call app.config_from_object("celeryconfig")' in finding
 

@@ -71,6 +71,8 @@ SUGGESTED_MEMORY_SHARE = 0.1
 SUGGESTED_BACKLOG_SHARE = 0.25
 #: About how many bytes a small job takes.
 SMALL_JOB_BYTES = 1000
+#: After fewer jobs, it says nothing that none had a tenant.
+MIN_STARTS = 3
 #: Seconds for which the replies of stock workers are remembered.
 POLL_INTERVAL = 60
 #: The checks that ``status`` runs.
@@ -462,29 +464,27 @@ def _check_tenants(
 ) -> Iterator[Finding]:
     """Warn about waiting jobs that lack their tenant, or else if no job has ever had one."""
     queues = [queue for queue in snapshot.queues.values() if queue.has_tenants]
-    with_tenants = [queue.name for queue in queues if _has_seen_tenants(queue)]
-    is_by_header = not callable(settings.group_key if settings.group_mode else settings.fair_share)
-    hint = "check what the tenant function returns, and that producers import celery_strategies"
-    if is_by_header:
+    has_any_tenant = any(map(_has_seen_tenants, queues))
+    # An ordered queue keeps one order only if its jobs have no tenants.
+    queues = [queue for queue in queues if not queue.options.single_active]
+    if settings.has_resolver:
+        hint = "check what the tenant function returns, and that producers import celery_strategies"
+    else:
         example = {settings.tenant_header: "acme"}
         hint = f"pass the tenant in a header, as in apply_async(headers={example})"
-    # An ordered queue keeps one order only if its jobs have no tenants.
-    shared = [queue for queue in queues if not queue.options.single_active]
-    if is_by_header and with_tenants:  # The callers have chosen which queues have tenants.
-        shared = [queue for queue in shared if queue.name in with_tenants]
-    backlogs = {
-        queue.name: queue.tenants[None].backlog for queue in shared if None in queue.tenants
-    }
-    for name, backlog in backlogs.items():
-        if backlog:
-            message = f"{name} has {format_count(backlog)} with no tenant"
-            yield Finding.warning("fair share", message, hint)
-    starts = sum(queue.usage_counters.total.starts for queue in shared)
-    if settings.fair_share and starts and not with_tenants and not any(backlogs.values()):
-        message = f"fair share is on, but {format_count(starts)} started, and none had a tenant"
-        yield Finding.warning(
-            "fair share", message, f"{hint}. Without tenants, turn fair share off"
-        )
+        if has_any_tenant:  # The callers have chosen which queues have tenants.
+            queues = list(filter(_has_seen_tenants, queues))
+    messages = list(_describe_jobs_without_tenant(queues))
+    starts = sum(queue.usage_counters.total.starts for queue in queues)
+    if settings.fair_share and not (messages or has_any_tenant) and starts >= MIN_STARTS:
+        messages = [f"fair share is on, but {format_count(starts)} started, and none had a tenant"]
+    return (Finding.warning("fair share", message, hint) for message in messages)
+
+
+def _describe_jobs_without_tenant(queues: list[Queue]) -> Iterator[str]:
+    for queue in queues:
+        if (no_tenant := queue.tenants.get(None)) and no_tenant.backlog:
+            yield f"{queue.name} has {format_count(no_tenant.backlog)} with no tenant"
 
 
 def _has_seen_tenants(queue: Queue) -> bool:
