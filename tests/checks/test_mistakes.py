@@ -183,15 +183,27 @@ def test_doctor_says_if_no_job_has_a_tenant(make_worker, send, doctor, clock):
     assert doctor() == []
 
 
-def test_doctor_accepts_whole_queues_without_tenants(make_worker, send, doctor, clock):
-    settings = {"strategies_single_active_consumer": ["ledger"], "strategies_strategy": "priority"}
-    worker = make_worker("jobs,alerts,ledger", **FAIR, **settings)
+@pytest.mark.parametrize(
+    ("queue", "settings", "is_reported"),
+    [
+        ("jobs", FAIR, True),
+        ("alerts", FAIR, False),
+        ("alerts", {"strategies_fair_share": lambda job: None}, True),
+        ("ledger", {"strategies_fair_share": lambda job: None}, False),
+    ],
+    ids=["beside tenants", "whole queue", "tenant function", "ordered"],
+)
+def test_doctor_accepts_a_queue_that_is_meant_to_have_no_tenants(
+    make_worker, send, doctor, clock, queue, settings, is_reported
+):
+    ordered = {"strategies_single_active_consumer": ["ledger"], "strategies_strategy": "priority"}
+    worker = make_worker("jobs,alerts,ledger", **settings, **ordered)
     send("a", tenant="acme")
     worker.run_for(clock, 10)
-    for queue in ("alerts", "ledger"):
-        send("b c", queue)
-    worker.run_for(clock, 0)
-    assert doctor() == []
+    send("b c d", queue, "work", 1)
+    worker.step()
+    found = [finding.partition(":")[0] for finding in doctor()]
+    assert found == [f"{queue} has 2 jobs with no tenant"] * is_reported
 
 
 @pytest.mark.parametrize(
