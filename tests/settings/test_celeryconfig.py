@@ -1,13 +1,16 @@
 """A celeryconfig alone gives the strategies, priority levels, fair share, standby workers and ordered queues.
 
-The app never mentions the package. Each producer is a process of its own, as a web server is.
+The module of the app never mentions the package. Each producer is a process of its own, as a web server is.
 """
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 
+from tests.support.records import get_records
+from tests.support.waiting import wait_until
 from tests.support.worker import project_environment
 
 CELERYCONFIG = """\
@@ -46,6 +49,8 @@ def send(names, queue, by=None, **options):
         work.apply_async([name], {{"by": by}}, queue=queue, **options)
 """
 HANDLERS = """\
+import time
+from celery_strategies import limits_concurrency
 from celery_strategies.topics import EventBus
 from proj import app, journal
 
@@ -54,6 +59,13 @@ bus = EventBus(app)
 @bus.on("orders.*", queue="billing", rank=0)
 def bill(topic, payload):
     journal.rpush("log", payload)
+
+@app.task(bind=True)
+@limits_concurrency(to=1, key=lambda by: by)
+def export(self, by):
+    journal.rpush("log", "start:" + self.request.hostname.partition("@")[0])
+    time.sleep(0.2)
+    journal.rpush("log", "end")
 """
 ORDERS = {
     "priority": "alert alert report email email email",
@@ -101,20 +113,26 @@ def test_a_celeryconfig_gives_every_way_to_order_jobs(redis, start_worker, log, 
     assert take_log(13) == "x1 y1 x2 urgent a a a b a a a b low"
     assert worker.end() == 0
 
-    # The worker with the higher consumer priority runs an ordered queue, until it is gone.
-    standby = start("ledger", "-n", "standby@test", slots=2)
-    primary = start("ledger", "-n", "primary@test", "--consumer-priority", "10", slots=2)
-    standby.wait_for_line("Standing by")
+    # The worker with the higher consumer priority runs everything. A tenant's limit works along with fair share.
+    standby = start("ledger,exports", "-n", "standby@test", slots=2)
+    primary = start("ledger,exports", "-n", "primary@test", "--consumer-priority", "10", slots=2)
+    standby.wait_for_line("Standing by", 2)
+    produce(
+        "from handlers import export; [export.apply_async(kwargs={'by': 'a'}, queue='exports') for _ in 'ab']"
+    )
+    assert take_log(4) == "start:primary end start:primary end"
+
+    # An ordered queue runs one job at a time. When its consumer dies, the standby takes over.
     produce("[book.apply_async([number], queue='ledger') for number in (1, 2, 3)]")
     assert take_log(3) == "1:primary 2:primary 3:primary"
-    assert primary.end() == 0
+    wait_until(lambda: not get_records(redis, "running"), "the last entry is acknowledged")
+    primary.crash()
     produce("[book.apply_async([number], queue='ledger') for number in (4, 5, 6)]")
     assert take_log(3) == "4:standby 5:standby 6:standby"
 
-    assert not any(
-        "System check (setup)" in each.log() or "System check (fair" in each.log()
-        for each in workers
-    )
+    # The tests' server keeps nothing on disk. Nothing else is worth a warning.
+    logs = "".join(each.log() for each in workers)
+    assert set(re.findall(r"System check \((.+?)\)", logs)) == {"persistence"}
 
     # Groups and fair share exclude each other.
     with (tmp_path / "celeryconfig.py").open("a") as file:
