@@ -163,12 +163,13 @@ def test_an_overlay_configures_an_app_that_does_not_know_the_package(project, pa
     module = project.directory / "proj/celery.py"
     lines = module.read_text().splitlines(keepends=True)
     module.write_text("".join(line for line in lines if "celery_strategies" not in line))
-    # Many apps read a setting when they create their Celery app.
-    project.add(
-        "proj/celery.py", "from django.conf import settings\napp.main = settings.ROOT_URLCONF[:4]\n"
-    )
     if not package_imports_app:
         module.with_name("__init__.py").write_text("")
+        # Many apps read a setting when they create their Celery app.
+        project.add(
+            "proj/celery.py",
+            "from django.conf import settings\napp.main = settings.ROOT_URLCONF[:4]\n",
+        )
     project.add("proj/settings.py", "INSTALLED_APPS.remove('celery_strategies')\n")
     project.follow("An app that you don't maintain")
     project.env["DJANGO_SETTINGS_MODULE"] = "overlay"
