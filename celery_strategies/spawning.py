@@ -79,7 +79,7 @@ class LazyCallable:
     def _callable(self) -> Callable[..., object]:
         # The callable's module may create an app, which must not take the place of the one that runs the jobs.
         with keep_current_app(), cwd_in_path():
-            # A child has done this. The process of `worker -B` has not, and so Django is not set up there.
+            # Imports the tasks and sets up Django, once. A pool child has done that, but embedded beat has not.
             current_app.loader.init_worker()
             return self._load()
 
@@ -131,7 +131,9 @@ class _ModulePickler(_CopyPickler):
         # The new process runs the main script again, but not its block `if __name__ == "__main__"`.
         fallback = None
         if module == "__main__":
-            with suppress(Exception):
+            with suppress(
+                Exception
+            ):  # If a global cannot be copied, the script must define it again.
                 fallback = _CopyPickler(self.app).dumps(value)
         attributes = {name: getattr(value, name) for name in FUNCTION_ATTRIBUTES}
         arguments = module, value.__code__, value.__closure__, fallback

@@ -17,7 +17,7 @@ from celery_strategies.settings import Settings
 from celery_strategies.settings.loader import find_misplaced_keys
 from celery_strategies.upstream.app import has_config_source
 
-#: Shorter words that differ by a letter are rather two names, such as "us" and "uk".
+#: Short words often differ by one letter on purpose, as "us" and "uk" do. Those are not reported as typos.
 MIN_WORD_LENGTH = 4
 
 
@@ -58,7 +58,7 @@ def find_unknown_queues(
     """Yield a finding for each queue in the settings that is not among the *known* ones."""
     for setting, names in _get_queue_settings(settings).items():
         for name in sorted(set(names).difference(known)):
-            message = f"{setting} names the queue {name}, which nothing else uses"
+            message = f"{setting} names the queue {name}, which is not among the known queues"
             others = sorted(set(known).difference(names))
             if similar := next((other for other in others if _is_misspelling(name, other)), None):
                 yield Finding.warning("setup", message, f"did you mean {shlex.quote(similar)}?")
@@ -104,7 +104,7 @@ def _is_misspelling(name: str, other: str) -> bool:
 
 
 def _is_similar_word(word: str, other: str) -> bool:
-    """Return whether two words are equal, or if one letter after the first is added, replaced or moved by one."""
+    """Return whether two words begin alike and differ by at most one edit (Damerau-Levenshtein distance)."""
     if word.isdigit() or word[0] != other[0] or max(len(word), len(other)) < MIN_WORD_LENGTH:
         return word == other
     while word and other and word[0] == other[0]:

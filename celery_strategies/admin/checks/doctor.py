@@ -71,7 +71,7 @@ SUGGESTED_MEMORY_SHARE = 0.1
 SUGGESTED_BACKLOG_SHARE = 0.25
 #: About how many bytes a small job takes.
 SMALL_JOB_BYTES = 1000
-#: After fewer jobs, it says nothing that none had a tenant.
+#: Fair share without any tenant is reported after this many jobs. The first one or two may be system jobs.
 MIN_STARTS = 3
 #: Seconds for which the replies of stock workers are remembered.
 POLL_INTERVAL = 60
