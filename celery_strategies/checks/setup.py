@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,11 +14,13 @@ from celery import Celery
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.errors import truncate_line
 from celery_strategies.settings import Settings
-from celery_strategies.settings.loader import find_misplaced_keys
+from celery_strategies.settings.loader import find_misplaced_keys, spell_key
 from celery_strategies.upstream.app import has_config_source
 
 #: Short words often differ by one letter on purpose, as "us" and "uk" do. Those are not reported as typos.
 MIN_WORD_LENGTH = 4
+#: A static route maps the names or patterns of tasks to their options, as a dict or as pairs.
+STATIC_ROUTE = (Mapping, list, tuple)
 
 
 @register("app")
@@ -47,18 +49,22 @@ def check_prefixes(app: Celery, *_: object) -> Iterator[Finding]:
 def check_queue_spelling(app: Celery, settings: Settings, _: object) -> Iterator[Finding]:
     """Warn about a queue in the settings that the app does not know, if it knows one of nearly that name.
 
-    Any other unknown queue may be that of another worker. Only ``doctor`` can tell.
+    Any other unknown queue may be that of another worker, and a router function may return any queue. Only ``doctor``
+    can tell.
     """
-    return find_unknown_queues(settings, get_named_queues(app), only_misspelt=True)
+    if all(isinstance(route, STATIC_ROUTE) for route in _get_routes(app)):
+        yield from find_unknown_queues(app, settings, only_misspelt=True)
 
 
 def find_unknown_queues(
-    settings: Settings, known: Collection[str], *, only_misspelt: bool = False
+    app: Celery, settings: Settings, in_use: Collection[str] = (), *, only_misspelt: bool = False
 ) -> Iterator[Finding]:
-    """Yield a finding for each queue in the settings that is not among the *known* ones."""
+    """Yield a finding for each queue in the settings that the app does not name, and that is not *in_use*."""
+    known = {*get_named_queues(app), *in_use}
     for setting, names in _get_queue_settings(settings).items():
         for name in sorted(set(names).difference(known)):
-            message = f"{setting} names the queue {name}, which is not among the known queues"
+            key = spell_key(app.conf, setting)
+            message = f"{key} names the queue {name}, which is not among the known queues"
             others = sorted(set(known).difference(names))
             if similar := next((other for other in others if _is_misspelling(name, other)), None):
                 yield Finding.warning("setup", message, f"did you mean {shlex.quote(similar)}?")
@@ -69,24 +75,30 @@ def find_unknown_queues(
 
 
 def get_named_queues(app: Celery) -> set[str]:
-    """Return the queues that an app declares, or that its tasks or a dict of routes name. A worker's include ``-Q``."""
-    routes = app.conf.task_routes
-    targets = list(routes.values()) if isinstance(routes, Mapping) else []
+    """Return the queues that an app declares, or that its tasks or static routes name. A worker's include ``-Q``."""
+    routes = [dict(route) for route in _get_routes(app) if isinstance(route, STATIC_ROUTE)]
+    targets = [target for route in routes for target in route.values()]
     targets = [target.get("queue") if isinstance(target, Mapping) else target for target in targets]
     targets += [getattr(task, "queue", None) for task in app.tasks.values()]
     names = (getattr(target, "name", target) for target in targets)
     return {*app.amqp.queues, *(name for name in names if isinstance(name, str))}
 
 
+def _get_routes(app: Celery) -> Sequence[object]:
+    """Return ``task_routes`` as a list of static routes and routers. Celery accepts a single one too."""
+    routes = app.conf.task_routes or ()
+    return routes if isinstance(routes, list | tuple) else [routes]
+
+
 def _get_queue_settings(settings: Settings) -> dict[str, Collection[str]]:
     """Return the queues that each setting names."""
     values = {
-        "strategies_ranks": settings.ranks,
-        "strategies_priority_levels": settings.priority_levels,
-        "strategies_single_active_consumer": settings.single_active_consumer,
-        "strategies_stop_at_failure": settings.stop_at_failure,
-        "strategies_limits": settings.limits.queues,
-        "strategies_max_backlog": settings.max_backlog,
+        "ranks": settings.ranks,
+        "priority_levels": settings.priority_levels,
+        "single_active_consumer": settings.single_active_consumer,
+        "stop_at_failure": settings.stop_at_failure,
+        "limits": settings.limits.queues,
+        "max_backlog": settings.max_backlog,
     }
     return {setting: value for setting, value in values.items() if isinstance(value, Collection)}
 

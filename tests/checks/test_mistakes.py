@@ -161,6 +161,31 @@ def test_a_worker_is_silent_about_the_queue_of_another(app, own, other):
     assert check_app(app) == []
 
 
+@pytest.mark.parametrize(
+    "routes",
+    [
+        {"send": {"queue": "mail"}},
+        {"send": "mail"},
+        [{"resize": {"queue": "main"}}, {"send": {"queue": "mail"}}],
+        ([("send*", {"queue": "mail"})],),
+        [lambda name, *args, **kwargs: {"queue": "mail"}],
+    ],
+    ids=["dict", "dict of names", "list of dicts", "pairs", "router"],
+)
+def test_a_worker_is_silent_about_a_similar_queue_that_has_a_route(app, routes):
+    app.conf.update(task_routes=routes, strategies_single_active_consumer=["mail"])
+    app.amqp.queues.select(["main"])
+    assert check_app(app) == []
+
+
+def test_a_misspelt_queue_is_named_with_the_apps_own_key(redis):
+    config = {"CELERY_BROKER_URL": redis.url, "CELERY_STRATEGIES_RANKS": {"legder": 1}}
+    with Celery(set_as_current=False, config_source=config, namespace="CELERY") as app:
+        app.amqp.queues.select(["ledger"])
+        [finding] = check_app(app)
+    assert finding.startswith("CELERY_STRATEGIES_RANKS names the queue legder")
+
+
 def test_doctor_names_a_queue_that_no_worker_and_no_job_has(app, make_worker, doctor):
     app.conf.strategies_single_active_consumer = ["books", "jobs"]
     assert doctor() == []

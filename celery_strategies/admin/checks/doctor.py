@@ -53,7 +53,7 @@ from celery_strategies.checks.server import (
     get_memory_share,
     poll_stock_workers,
 )
-from celery_strategies.checks.setup import find_unknown_queues, get_named_queues
+from celery_strategies.checks.setup import find_unknown_queues
 from celery_strategies.consumer.queues import validate_strategy
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.partitions import PartitionStore
@@ -455,7 +455,7 @@ def _check_queue_names(
 ) -> Iterator[Finding]:
     """Report the queues in the settings that the app, the workers and Redis know nothing of."""
     if snapshot.workers:  # Before the first deploy, any name may be right.
-        yield from find_unknown_queues(settings, {*get_named_queues(app), *snapshot.queues})
+        yield from find_unknown_queues(app, settings, snapshot.queues)
 
 
 @register("fleet")
