@@ -131,9 +131,8 @@ class _ModulePickler(_CopyPickler):
         # The new process runs the main script again, but not its block `if __name__ == "__main__"`.
         fallback = None
         if module == "__main__":
-            with suppress(
-                Exception
-            ):  # If a global cannot be copied, the script must define it again.
+            # If a global cannot be copied, the script must define it again.
+            with suppress(Exception):
                 fallback = _CopyPickler(self.app).dumps(value)
         attributes = {name: getattr(value, name) for name in FUNCTION_ATTRIBUTES}
         arguments = module, value.__code__, value.__closure__, fallback

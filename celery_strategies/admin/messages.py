@@ -117,9 +117,8 @@ def rewrite_message(
         is_revoked: Whether to note in the message that it is revoked, wherever it goes.
     """
     try:
-        envelope = json.loads(
-            raw_message
-        )  # Not Kombu's decoder, so that typed values stay as they are.
+        # Not Kombu's decoder, so that typed values stay as they are.
+        envelope = json.loads(raw_message)
         properties = envelope["properties"]
         if queue is not None:
             properties["delivery_info"].update(exchange="", routing_key=queue)

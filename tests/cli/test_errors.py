@@ -50,6 +50,14 @@ def test_an_error_cleans_names_and_quotes_them_in_its_command(command, make_work
     assert "\x07" not in command(f"pause --queue {tenant}", exit_code=1)
 
 
+def test_the_command_in_an_error_names_the_app(command, make_worker, monkeypatch):
+    monkeypatch.setattr("celery_strategies.cli.output.get_app_option", lambda: "proj")
+    make_worker(strategies_fair_share=True)
+    command("pause --tenant acme")
+    error = command("resume --queue jobs --tenant acme", exit_code=1)
+    assert error.split("`")[1].split()[:4] == ["celery", "-A", "proj", "strategies"]
+
+
 @pytest.mark.parametrize(("server", "default"), [(servers.exporter, 9809), (servers.web, 8555)])
 def test_a_server_ignores_the_variable_of_a_kubernetes_service(server, default, monkeypatch):
     def get_port(value):

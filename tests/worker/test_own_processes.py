@@ -37,6 +37,12 @@ def report(seconds, wait_for_shutdown):
     thread = threading.Timer(seconds, write, ["sent"])
     thread.daemon = True
     thread.start()
+
+@app.task(name="hang")
+def hang():
+    thread = threading.Thread(target=threading.Event().wait)
+    thread.start()
+    thread.join()
 """
 PROJECT_WITH_LONG_WAIT = """
 from celery_strategies.worker.pools import process_slot
@@ -126,6 +132,16 @@ def test_a_child_that_is_replaced_does_not_wait_long_for_a_thread(start_worker, 
     for seconds in (600, 0.005):
         app.send_task("report", [seconds, False], ignore_result=True)
     assert log.wait(3) == ["started", "started", "sent"]
+
+
+def test_a_thread_does_not_keep_a_child_alive_after_a_hard_time_limit(
+    start_worker, app, log, tmp_path
+):
+    (tmp_path / "proj.py").write_text(PROJECT_WITH_THREADS)
+    start_worker(project="proj")
+    app.send_task("hang", time_limit=0.5, ignore_result=True)
+    app.send_task("report", [0, False], ignore_result=True)
+    assert log.wait(2) == ["started", "sent"]
 
 
 def test_a_child_without_threads_exits_at_once(start_worker, send, log, tmp_path):

@@ -195,13 +195,11 @@ class SlotWorker(Worker):
         for fd in fds:
             DupFd(fd)  # Makes the process that is being spawned inherit the descriptor.
         try:
-            config = pickle.dumps(
-                self.config
-            )  # As for a stock child, which finds the main script's classes by name.
+            # As for a stock child, which finds the main script's classes by name.
+            config = pickle.dumps(self.config)
         except Exception:  # Pickling raises many kinds.
-            config = cloudpickle.dumps(
-                self.config
-            )  # This also accepts a lambda in Celery's own settings.
+            # This also accepts a lambda in Celery's own settings.
+            config = cloudpickle.dumps(self.config)
         return _load_spawned_worker, (config, fds)
 
     def contribute_to_object(self, obj: Worker) -> Worker:
