@@ -46,7 +46,7 @@ def operate(app: Celery, pool: str) -> None:
         return
     # Importing the package would patch the stock contender's Celery.
     from celery_strategies import Client, JobSelector
-    from celery_strategies.admin.checks.doctor import run_checks
+    from celery_strategies.admin.diagnosis.doctor import run_checks
 
     run_checks(app)
     with closing(Client(app)) as client:

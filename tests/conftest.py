@@ -23,7 +23,7 @@ from redis import Redis
 from redis.client import PubSub
 
 from celery_strategies import checks
-from celery_strategies.admin.checks import doctor
+from celery_strategies.admin.diagnosis import doctor
 from celery_strategies.cli import strategies
 from celery_strategies.publishing import validation
 from celery_strategies.utils import override_item

@@ -320,7 +320,7 @@ UPSTREAM_ISSUES: list[tuple[str, ...]] = [
     (
         "flower#928, #1254, celery-exporter#272",
         "The reported backlog includes every priority, with any prefix.",
-        "tests/admin/test_backlog_size.py::test_waiting_jobs_of_every_priority_are_counted",
+        "tests/admin/collect/test_backlog_size.py::test_waiting_jobs_of_every_priority_are_counted",
     ),
     (
         "kombu#226, #1101, celery#704",

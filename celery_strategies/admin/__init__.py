@@ -5,6 +5,8 @@ Its entry point is `Client`, which returns typed values and prints nothing. Only
 
 from celery_strategies.admin.client import Client
 from celery_strategies.admin.explain import Explanation, FetchStep, JobNotFoundError, Reason
+from celery_strategies.admin.migration.removal import RemovalResult
+from celery_strategies.admin.migration.rollback import RollbackResult
 from celery_strategies.admin.models import (
     CancelResult,
     Change,
@@ -18,8 +20,6 @@ from celery_strategies.admin.models import (
     LaterStep,
     OperationResult,
 )
-from celery_strategies.admin.removal import RemovalResult
-from celery_strategies.admin.rollback import RollbackResult
 from celery_strategies.admin.snapshot import JobState
 from celery_strategies.broker.models import Backlog, RunOutcome
 from celery_strategies.broker.operations.audit import Actor, AuditEntry

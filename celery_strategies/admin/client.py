@@ -19,9 +19,9 @@ from weakref import WeakSet
 from celery import Celery
 from celery.result import AsyncResult
 
-from celery_strategies.admin.authors import add_authors
 from celery_strategies.admin.bare_app import require_backend, require_transport_options
-from celery_strategies.admin.collect import (
+from celery_strategies.admin.collect.authors import add_authors
+from celery_strategies.admin.collect.read import (
     collect_snapshot,
     get_consumed_priorities,
     get_own_priorities,
@@ -40,6 +40,8 @@ from celery_strategies.admin.jobs.search import Search, StoreSearch
 from celery_strategies.admin.jobs.workflows import find_later_steps, rejoin_chord
 from celery_strategies.admin.lookup import Lookup
 from celery_strategies.admin.messages import rewrite_message
+from celery_strategies.admin.migration.removal import RemovalResult, remove_data
+from celery_strategies.admin.migration.rollback import RollbackResult, rollback
 from celery_strategies.admin.models import (
     CancelResult,
     Change,
@@ -50,9 +52,7 @@ from celery_strategies.admin.models import (
     JobSelector,
     OperationResult,
 )
-from celery_strategies.admin.removal import RemovalResult, remove_data
 from celery_strategies.admin.repair import repair_store
-from celery_strategies.admin.rollback import RollbackResult, rollback
 from celery_strategies.admin.snapshot import (
     FINISHED_STATES,
     UNFINISHED_STATES,

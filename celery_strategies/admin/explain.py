@@ -10,9 +10,9 @@ from enum import Enum
 
 from celery import Celery
 
-from celery_strategies.admin.authors import add_authors
-from celery_strategies.admin.checks.partitions import get_drain_command
-from celery_strategies.admin.checks.throttling import find_source
+from celery_strategies.admin.collect.authors import add_authors
+from celery_strategies.admin.diagnosis.partitions import get_drain_command
+from celery_strategies.admin.diagnosis.throttling import find_source
 from celery_strategies.admin.formatting import (
     MAX_LISTED_NAMES,
     format_age,

@@ -15,9 +15,9 @@ from prometheus_client.core import Metric as MetricFamily
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
-from celery_strategies.admin.checks.capacity import find_unexplained_crowding
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
+from celery_strategies.admin.diagnosis.capacity import find_unexplained_crowding
 from celery_strategies.admin.formatting import OTHERS
 from celery_strategies.admin.snapshot import COUNTED_STATES, Partition, Queue, Snapshot
 from celery_strategies.broker.models.stats import BOUNDS, OutcomeKind

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from celery import Celery
 
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import describe_errors
 from celery_strategies.admin.explain import (
     Explanation,

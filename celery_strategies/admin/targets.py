@@ -9,7 +9,7 @@ from typing import Any
 
 from celery import Celery
 
-from celery_strategies.admin.collect import collect_snapshot, get_own_priorities, require_queue
+from celery_strategies.admin.collect.read import collect_snapshot, get_own_priorities, require_queue
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.formatting import build_command
 from celery_strategies.broker.connection import ConnectionLost

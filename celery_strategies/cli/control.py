@@ -9,8 +9,8 @@ import click
 
 from celery_strategies.admin import Change, Client
 from celery_strategies.admin.formatting import build_command, format_count, format_duration
-from celery_strategies.admin.removal import RemovalResult
-from celery_strategies.admin.rollback import RollbackResult
+from celery_strategies.admin.migration.removal import RemovalResult
+from celery_strategies.admin.migration.rollback import RollbackResult
 from celery_strategies.admin.targets import expand_wildcard
 from celery_strategies.cli.options import (
     Duration,

@@ -12,7 +12,7 @@ from click.core import ParameterSource
 
 from celery_strategies import features
 from celery_strategies.admin import Client
-from celery_strategies.admin.checks.doctor import Checker
+from celery_strategies.admin.diagnosis.doctor import Checker
 from celery_strategies.admin.formatting import (
     UNKNOWN,
     choose_time_unit,
@@ -21,7 +21,7 @@ from celery_strategies.admin.formatting import (
     format_in_unit,
     format_names,
 )
-from celery_strategies.admin.recording import record_jobs
+from celery_strategies.admin.migration.recording import record_jobs
 from celery_strategies.cli.options import (
     CLIContext,
     Duration,

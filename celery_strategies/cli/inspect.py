@@ -8,8 +8,8 @@ from itertools import islice
 import click
 
 from celery_strategies.admin import Client
-from celery_strategies.admin.checks.doctor import Checker
-from celery_strategies.admin.checks.throttling import describe_expected_throttles
+from celery_strategies.admin.diagnosis.doctor import Checker
+from celery_strategies.admin.diagnosis.throttling import describe_expected_throttles
 from celery_strategies.admin.formatting import (
     UNKNOWN,
     format_age,

@@ -6,6 +6,7 @@ internal class does not appear by itself.
 
 from __future__ import annotations
 
+from celery_strategies.admin.collect.tenants import TenantRow
 from celery_strategies.admin.internal import (
     COUNTERS,
     Finding,
@@ -24,7 +25,6 @@ from celery_strategies.admin.snapshot import (
     Task,
     Wait,
 )
-from celery_strategies.admin.tenants import TenantRow
 from celery_strategies.settings import ALL_TENANTS
 
 

@@ -7,7 +7,8 @@ from collections.abc import Callable
 import click
 
 from celery_strategies.admin import Client
-from celery_strategies.admin.checks.capacity import find_unexplained_crowding
+from celery_strategies.admin.collect.tenants import TenantRow, build_rows, find_full_backlogs
+from celery_strategies.admin.diagnosis.capacity import find_unexplained_crowding
 from celery_strategies.admin.formatting import (
     OTHERS,
     format_concurrency,
@@ -21,7 +22,6 @@ from celery_strategies.admin.formatting import (
 )
 from celery_strategies.admin.internal import UsageByTenant, normalize_tenant
 from celery_strategies.admin.snapshot import TenantState
-from celery_strategies.admin.tenants import TenantRow, build_rows, find_full_backlogs
 from celery_strategies.cli.options import (
     Duration,
     format_example,

@@ -1,7 +1,7 @@
 """The process-wide changes to Celery, Kombu and billiard, and the uses of their private names.
 
-Read this folder to support a new release. ``tests/upstream`` checks the names, and ``admin/checks/versions.py`` has the
-bugs of older releases. Apart from ``patches``, the modules are divided by what they may import:
+Read this folder to support a new release. ``tests/upstream`` checks the names, and ``admin/diagnosis/versions.py``
+has the bugs of older releases. Apart from ``patches``, the modules are divided by what they may import:
 
 * ``app`` is for every process, and imports neither redis-py nor Celery's worker.
 * ``broker`` imports no Celery.

@@ -11,9 +11,9 @@ from typing import Literal, NamedTuple
 
 from flask import g, request
 
+from celery_strategies.admin.diagnosis.slot_history import SlotHistory
 from celery_strategies.admin.formatting import format_run_times, format_throughput
 from celery_strategies.admin.internal import RESOLUTIONS, Stats, Usage, UsageByTenant, fill_backlogs
-from celery_strategies.admin.slots import SlotHistory
 from celery_strategies.admin.snapshot import Activity, Snapshot
 from celery_strategies.web.context import Dashboard, get_dashboard
 

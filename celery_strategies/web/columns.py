@@ -5,9 +5,9 @@ from __future__ import annotations
 from operator import attrgetter, methodcaller
 
 from celery_strategies.admin import FailureGroup, JobState
+from celery_strategies.admin.collect.tenants import TenantRow
 from celery_strategies.admin.internal import Limit, RegisteredWorker, WorkerUsage
 from celery_strategies.admin.snapshot import COUNTED_STATES, Queue, Task, TenantState, Wait
-from celery_strategies.admin.tenants import TenantRow
 from celery_strategies.web.tables import Column
 
 DEFINITIONS = {

@@ -11,11 +11,11 @@ from celery import Celery
 from flask import abort, current_app, g
 
 from celery_strategies.admin import Actor, Client
-from celery_strategies.admin.checks.doctor import Checker
+from celery_strategies.admin.collect.tenants import FullBacklogs, find_full_backlogs
+from celery_strategies.admin.diagnosis.doctor import Checker
 from celery_strategies.admin.formatting import format_time
 from celery_strategies.admin.internal import Finding
 from celery_strategies.admin.snapshot import Snapshot
-from celery_strategies.admin.tenants import FullBacklogs, find_full_backlogs
 from celery_strategies.upstream.app import unwrap_created_app
 from celery_strategies.web.cache import Cache
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from celery_strategies.admin import rollback
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.jobs import custom_states
+from celery_strategies.admin.migration import rollback
 from celery_strategies.broker.models import (
     DeliveryTag,
     QueueSpec,

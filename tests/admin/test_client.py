@@ -10,7 +10,7 @@ import pytest
 from celery import chord
 
 from celery_strategies import Client, JobSelector
-from celery_strategies.admin import collect
+from celery_strategies.admin.collect import read
 from celery_strategies.broker.models import ExceptionDetails, QueueOptions, QueueSpec
 from celery_strategies.broker.operations import queries
 
@@ -93,7 +93,7 @@ def test_a_large_database_is_scanned_only_by_commands_that_ask_about_everything(
     send("a", "typo")
     del app.amqp.queues["typo"]
     app.conf.task_routes = {"late": {"queue": "routed"}}
-    monkeypatch.setattr(collect, "MAX_SCANNED_KEYS", 0)
+    monkeypatch.setattr(read, "MAX_SCANNED_KEYS", 0)
     assert "typo" in command("doctor", exit_code=1)
     assert "typo" in command("jobs list")
     monkeypatch.delattr(queries, "scan_keys")

@@ -11,7 +11,7 @@ from celery_strategies.admin import Client, JobSelector, JobState
 from celery_strategies.admin.explain import JobNotFoundError
 from celery_strategies.broker.models import ExceptionDetails, Placement, QueueSpec, TaskLimit
 from celery_strategies.settings import LimitRule
-from tests.admin.test_many_tenants import fill, measure, users  # noqa: F401
+from tests.admin.collect.test_many_tenants import fill, measure, users  # noqa: F401
 from tests.broker.fleet import FAIR
 
 STATES = ("failed", "scheduled", "throttled", "waiting")

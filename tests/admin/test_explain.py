@@ -9,7 +9,7 @@ import time
 import pytest
 
 from celery_strategies.admin import Client
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.explain import explain_job
 from celery_strategies.broker.models import (
     INDEFINITELY,

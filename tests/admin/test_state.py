@@ -227,7 +227,7 @@ def test_a_queue_that_only_a_producer_knows_is_found_among_many_keys(
 ):
     send("a", "elsewhere", task_id="a")
     del app.amqp.queues["elsewhere"]
-    monkeypatch.setattr("celery_strategies.admin.collect.MAX_SCANNED_KEYS", 0)
+    monkeypatch.setattr("celery_strategies.admin.collect.read.MAX_SCANNED_KEYS", 0)
     assert get_states(queues, ["a"], timeout=3600) == {"a": JobState.WAITING}
 
 

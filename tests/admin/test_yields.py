@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from celery_strategies import Client, JobState, checkpoint, last_checkpoint, limit
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from tests.support.client import Progress, get_progress
 from tests.support.waiting import sleep
 

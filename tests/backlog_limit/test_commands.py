@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from celery_strategies.admin.checks.doctor import run_checks
+from celery_strategies.admin.diagnosis.doctor import run_checks
 from tests.backlog_limit.project import AS_RETRY
 
 

@@ -16,7 +16,7 @@ from celery_strategies import (
     limit,
     unique,
 )
-from celery_strategies.admin.checks.doctor import run_checks
+from celery_strategies.admin.diagnosis.doctor import run_checks
 from celery_strategies.publishing import backlog_limit
 from tests.backlog_limit.project import AS_RETRY, FEEDS
 from tests.support.waiting import wait_until

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from celery_strategies.admin.checks.doctor import run_checks
+from celery_strategies.admin.diagnosis.doctor import run_checks
 from celery_strategies.broker.constants import REVOKE_TTL
 from celery_strategies.broker.models import LimitId, QueueSpec, TaskLimit
 from celery_strategies.broker.models.ids import Target

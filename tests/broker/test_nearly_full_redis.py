@@ -10,7 +10,7 @@ import pytest
 from redis import Redis
 
 from celery_strategies import Client, JobSelector, setup
-from celery_strategies.admin.checks.doctor import run_checks
+from celery_strategies.admin.diagnosis.doctor import run_checks
 from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import (
     ExceptionDetails,

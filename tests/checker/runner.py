@@ -10,7 +10,7 @@ from typing import Any
 from celery import states
 
 from celery_strategies.admin import Client, JobSelector
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.stats.models import Usage

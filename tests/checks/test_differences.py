@@ -11,7 +11,7 @@ from celery.worker.consumer import Consumer
 from kombu import Queue
 
 from celery_strategies import checks
-from celery_strategies.admin.checks import doctor, versions
+from celery_strategies.admin.diagnosis import doctor, versions
 from celery_strategies.settings import Settings
 from tests.support.project import make_app
 

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from celery_strategies import Client
-from celery_strategies.admin.checks import doctor
+from celery_strategies.admin.diagnosis import doctor
 from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import project_environment
 

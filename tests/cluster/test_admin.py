@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry
 
 from celery_strategies import Client, Tenant
 from celery_strategies.admin import JobSelector, JobState
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.connect import place_worker

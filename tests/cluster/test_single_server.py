@@ -44,7 +44,7 @@ def test_a_producer_and_a_client_on_a_single_server_do_not_import_it(redis):
 import sys
 from celery import Celery
 import celery_strategies
-from celery_strategies.admin.checks.doctor import run_checks
+from celery_strategies.admin.diagnosis.doctor import run_checks
 
 app = Celery(broker={redis.url!r})
 celery_strategies.setup(app)

@@ -12,7 +12,7 @@ from kombu import Queue
 from kombu.common import Broadcast
 
 from celery_strategies import ImproperlyConfigured
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.consumer.queues import validate_strategy

@@ -12,7 +12,7 @@ from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
 from celery_strategies import ImproperlyConfigured
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.broker.models import RequeueReason
 from celery_strategies.broker.store import Store

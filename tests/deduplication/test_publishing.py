@@ -15,7 +15,7 @@ from kombu import Exchange, Producer, Queue
 
 from celery_strategies import ImproperlyConfigured, UniqueKeyError, debounce, publish, unique
 from celery_strategies.admin import Client, JobSelector
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import FailureCause, RequeueReason
 from celery_strategies.deduplication.models import UniqueClaim

@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 from celery import chain
 
-from celery_strategies.admin.checks.doctor import run_checks
+from celery_strategies.admin.diagnosis.doctor import run_checks
 from tests.deploy.conftest import DEPLOY, get_containers, load_yaml
 from tests.docs.page import parse_section
 from tests.support.proxy import Proxy

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT, project_environment

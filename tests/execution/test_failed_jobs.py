@@ -10,7 +10,7 @@ import pytest
 from celery import chord, group
 
 from celery_strategies.admin import Client, JobSelector
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.broker.models import INDEFINITELY
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.audit import iter_audit_log

@@ -8,7 +8,7 @@ import pytest
 from celery.exceptions import Reject
 
 from celery_strategies.admin import Client, JobSelector
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 
 

@@ -13,7 +13,7 @@ from kombu.exceptions import OperationalError
 from redis import ResponseError
 
 from celery_strategies import Client, JobState, unique
-from celery_strategies.admin.checks.doctor import run_checks
+from celery_strategies.admin.diagnosis.doctor import run_checks
 from celery_strategies.execution import writes
 from tests.support.proxy import Proxy
 from tests.support.records import get_records

@@ -8,10 +8,10 @@ import pytest
 
 from celery_strategies import ImproperlyConfigured
 from celery_strategies.admin import Client, JobSelector
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.merge import merge_partitions
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.exporter import MetricsCollector
-from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.snapshot import Partition
 from celery_strategies.checks import registry
 from celery_strategies.consumer.queues import validate_queue_names

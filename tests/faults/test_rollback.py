@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from celery_strategies.admin import Client
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from tests.faults.conftest import get_child_pids, get_worker_keys, wait_until_done
 from tests.support.waiting import wait_until

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.snapshot import JobCounts
 from tests.support.waiting import wait_until

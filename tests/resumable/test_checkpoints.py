@@ -32,7 +32,7 @@ from celery_strategies import (
     unique,
 )
 from celery_strategies.admin import Client, JobSelector
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ConnectionLost, RedisConnection
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY

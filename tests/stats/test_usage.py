@@ -12,7 +12,7 @@ from celery.exceptions import Reject
 
 from celery_strategies import Backoff, debounce, limit
 from celery_strategies.admin import Client
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.ipc import runs

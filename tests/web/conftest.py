@@ -11,7 +11,7 @@ import pytest
 from celery import Celery
 from selenium.webdriver import Chrome
 
-from celery_strategies.admin.checks import doctor
+from celery_strategies.admin.diagnosis import doctor
 from celery_strategies.broker.models import ExceptionDetails, QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.broker.store import Store
 from celery_strategies.stats.models import Usage, UsageByTenant

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from celery_strategies.admin import Client
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.jobs import cancel
 from celery_strategies.broker.models import Retention
 from celery_strategies.broker.operations.audit import iter_audit_log

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celery_strategies.admin import Client, JobSelector
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from tests.support.waiting import wait_until
 
 #: test_actions.py tests the actions without a browser, and test_browser.py the dialogs.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.web import auth, create_app
 from tests.web.test_auth import send_request

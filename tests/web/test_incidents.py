@@ -152,7 +152,7 @@ class Incident(NamedTuple):
 
 
 INCIDENTS = {
-    # This fleet has no earlier statistics. tests/admin/test_changes.py has the incidents of one that has.
+    # This fleet has no earlier statistics. tests/admin/diagnosis/test_changes.py has the incidents of one that has.
     "flood": Incident(
         flood, "backlog", "300 of the 3.. jobs .* tenant acme", "jobs list --tenant acme", True
     ),

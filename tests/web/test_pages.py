@@ -12,7 +12,7 @@ import pytest
 
 from celery_strategies import unique
 from celery_strategies.admin import Client
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.broker.models import (
     INDEFINITELY,
     LimitId,
@@ -28,7 +28,7 @@ from celery_strategies.simulation.strategy import simulate_strategy
 from celery_strategies.strategies import STRATEGIES
 from celery_strategies.web import cache, columns
 from celery_strategies.web.views import jobs
-from tests.admin.test_long_tasks import CLICKS, EXPORTS, record  # noqa: F401
+from tests.admin.diagnosis.test_long_tasks import CLICKS, EXPORTS, record  # noqa: F401
 from tests.support.waiting import wait_until
 
 

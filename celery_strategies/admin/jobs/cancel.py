@@ -14,7 +14,7 @@ from typing import Any
 
 from celery import Celery
 
-from celery_strategies.admin.collect import get_own_priorities
+from celery_strategies.admin.collect.read import get_own_priorities
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.jobs.operation import MALFORMED_JOB_ERRORS, Operation, ProgressCallback
 from celery_strategies.admin.jobs.search import Search

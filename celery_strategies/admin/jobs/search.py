@@ -20,7 +20,7 @@ from itertools import chain
 from celery import Celery
 from kombu import Queue
 
-from celery_strategies.admin.collect import (
+from celery_strategies.admin.collect.read import (
     MAX_SCANNED_KEYS,
     Collector,
     find_declared_queues,

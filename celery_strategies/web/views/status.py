@@ -8,11 +8,11 @@ from dataclasses import replace
 from flask import Blueprint, Response, abort, request
 
 from celery_strategies.admin import FailureGroup, JobSelector
-from celery_strategies.admin.checks.throttling import describe_expected_throttles
+from celery_strategies.admin.collect.tenants import build_rows, build_summary
+from celery_strategies.admin.collect.wait import get_oldest
+from celery_strategies.admin.diagnosis.throttling import describe_expected_throttles
 from celery_strategies.admin.jobs.waiting_tasks import WaitingTasks, count_waiting_tasks
 from celery_strategies.admin.snapshot import JobCounts, Task
-from celery_strategies.admin.tenants import build_rows, build_summary
-from celery_strategies.admin.wait import get_oldest
 from celery_strategies.web import columns
 from celery_strategies.web.charts import Charts
 from celery_strategies.web.context import Dashboard, get_dashboard, get_snapshot

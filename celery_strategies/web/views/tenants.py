@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from flask import Blueprint, Response, g, request
 
-from celery_strategies.admin.checks.crowding import find_crowding
+from celery_strategies.admin.collect.tenants import FullBacklogs, TenantRow, build_rows
+from celery_strategies.admin.diagnosis.crowding import find_crowding
 from celery_strategies.admin.internal import Finding, normalize_tenant
-from celery_strategies.admin.tenants import FullBacklogs, TenantRow, build_rows
 from celery_strategies.web import columns
 from celery_strategies.web.charts import Charts
 from celery_strategies.web.context import Dashboard, get_dashboard, get_snapshot

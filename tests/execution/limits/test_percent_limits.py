@@ -8,7 +8,7 @@ import pytest
 
 from celery_strategies import ImproperlyConfigured, limit
 from celery_strategies.admin import Client
-from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.explain import explain_job
 from celery_strategies.settings import load_settings

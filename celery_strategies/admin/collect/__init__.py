@@ -1,0 +1,1 @@
+"""Read the state of the broker into the model of ``snapshot.py``, and add it up for display."""

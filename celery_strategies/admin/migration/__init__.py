@@ -1,0 +1,1 @@
+"""Move a deployment to this package and back: record a trial's jobs, roll a queue back, and remove our data."""
