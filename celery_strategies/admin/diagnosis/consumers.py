@@ -1,0 +1,52 @@
+"""Find the queues that lack a worker, or that have only the wrong kind."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+
+from celery_strategies.admin.formatting import (
+    build_command,
+    format_count,
+    format_names,
+    format_subjects,
+)
+from celery_strategies.admin.snapshot import Snapshot
+from celery_strategies.checks.registry import Finding, register
+from celery_strategies.checks.server import Poll
+from celery_strategies.partitions import PartitionStore
+from celery_strategies.settings import Settings
+
+
+@register("workers")
+def check_consumers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> Iterator[Finding]:
+    """Report queues that have jobs but no consumer, or jobs that their stock workers cannot see."""
+    options = f" --partition {store.partition}" if store.partition else ""
+    for name, queue in snapshot.queues.items():
+        if queue.consumers:
+            continue
+        ready = snapshot.count_ready_jobs(queue) or queue.counts.throttled
+        hidden = queue.hidden_from_stock_workers
+        has_stock = (ready or hidden) and any(name in queues for queues in poll().values())
+        if has_stock and hidden:
+            message = (
+                f"only stock workers consume {name}, and they cannot see {format_count(hidden)}"
+            )
+            yield Finding("consumers", message, build_command("rollback", queue=name))
+        elif ready and not has_stock:
+            hint = f"start one with -Q {shlex.quote(name)}{options}"
+            message = f"no worker consumes {name}"
+            if gone := sorted({worker.name for worker in queue.usage.workers.values()}):
+                message += f". In the last five minutes, {format_subjects('worker', gone)} did"
+            yield Finding("consumers", message, hint, jobs=ready)
+
+
+def check_ordered_queues(settings: Settings, consumed: list[str], poll: Poll) -> Iterator[Finding]:
+    """Report the queues with a single active consumer that only stock workers consume."""
+    for queue in settings.single_active_consumer:
+        if queue in consumed:
+            continue
+        if names := sorted(name for name, queues in poll().items() if queue in queues):
+            message = f"{queue} is not run in order, because it has only stock workers: {format_names(names)}"
+            hint = "start them with -P strategies"
+            yield Finding.warning("stock workers", message, hint, queue=queue)

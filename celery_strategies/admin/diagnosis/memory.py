@@ -1,0 +1,110 @@
+"""Find out what fills a server, and whether it has lost jobs."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Mapping
+from statistics import fmean
+
+from celery import Celery
+
+from celery_strategies.admin.collect.tenants import estimate_backlogs
+from celery_strategies.admin.formatting import build_command, format_count, spell_setting
+from celery_strategies.admin.snapshot import Queue, Snapshot
+from celery_strategies.broker.constants import NEARLY_FULL
+from celery_strategies.broker.models import RecordState
+from celery_strategies.broker.operations import queries
+from celery_strategies.broker.operations.browse import MessageReader
+from celery_strategies.checks.registry import Finding, register
+from celery_strategies.checks.server import Poll, get_memory_share
+from celery_strategies.partitions import PartitionStore
+from celery_strategies.settings import Settings
+
+#: A backlog is blamed for a nearly full server if it takes this part of the used memory.
+MIN_BACKLOG_SHARE = 0.1
+#: The suggested ``strategies_max_backlog`` lets a tenant take at most these shares of ``maxmemory``, and of the backlog
+#: that has filled Redis. Several tenants can flood at once, and other data needs room too.
+SUGGESTED_MEMORY_SHARE = 0.1
+SUGGESTED_BACKLOG_SHARE = 0.25
+#: About how many bytes a small job takes.
+SMALL_JOB_BYTES = 1000
+
+
+def check_full_server(
+    app: Celery, settings: Settings, store: PartitionStore, snapshot: Snapshot
+) -> Iterator[Finding]:
+    """Report a server that is nearly full, and its largest backlog if that is a cause."""
+    info = store.get_server_info()
+    if (share := get_memory_share(info)) < NEARLY_FULL:
+        return
+    maxmemory = int(info["maxmemory"])
+    state = f"Redis is {100 * min(1, share):.0f} % full ({maxmemory / 10**6:,.0f} MB)"
+    sizes = {name: _estimate_bytes(store, queue) for name, queue in snapshot.queues.items()}
+    if sum(sizes.values()) >= MIN_BACKLOG_SHARE * min(1, share) * maxmemory:
+        queue = snapshot.queues[max(sizes, key=sizes.__getitem__)]
+        tenant, count = _find_largest_backlog(store, queue)
+        backlog = f"about {format_count(count)} of {tenant}" if tenant else format_count(count)
+        message = f"{state}, and its largest backlog is {backlog} in {queue.name}"
+        hint = build_command("jobs cancel", queue=queue.name, tenant=tenant)
+        config: tuple[str, ...] = ()
+        if tenant and not queue.options.ordered:  # The setting does not apply to groups.
+            job_bytes = sizes[queue.name] / _count_waiting(queue)
+            number = min(
+                SUGGESTED_MEMORY_SHARE * maxmemory / job_bytes, SUGGESTED_BACKLOG_SHARE * count
+            )
+            config = _suggest_max_backlog(app, settings, queue.name, max(1, int(number)))
+        yield Finding(
+            "memory", message, hint, is_error=False, config=config, jobs=_count_waiting(queue)
+        )
+    elif share <= 1:  # A full server has an error of its own.
+        hint = "raise maxmemory, or find the other data with `redis-cli --memkeys`. For results, lower result_expires"
+        yield Finding.warning("memory", f"{state}, and little of that is waiting jobs", hint)
+
+
+def _estimate_bytes(store: PartitionStore, queue: Queue) -> int:
+    """Return roughly how much memory a queue's waiting jobs take, by a few jobs of each kind."""
+    reader = MessageReader(store, with_bodies=False)
+    first_jobs = reader.peek(queue.job_lists)
+    queued = sum(job_list.total * max(SMALL_JOB_BYTES, job.size) for job_list, job in first_jobs)
+    scheduled = next(reader.iter_set(queue.name, RecordState.SCHEDULED, None), [])
+    size = fmean(job.size for job in scheduled) if scheduled else 0
+    return queued + int(queue.counts.scheduled * max(SMALL_JOB_BYTES, size))
+
+
+def _count_waiting(queue: Queue) -> int:
+    return queue.counts.backlog + queue.counts.scheduled
+
+
+def _find_largest_backlog(store: PartitionStore, queue: Queue) -> tuple[str | None, int]:
+    """Return a queue's largest tenant and its waiting jobs, or None and all waiting jobs if more have no tenant."""
+    tenants = estimate_backlogs(store, queue)
+    [(tenant, count)] = tenants.most_common(1) or [("", 0)]
+    if tenant and count >= _count_waiting(queue) - tenants.total():
+        return tenant, count
+    return None, _count_waiting(queue)
+
+
+def _suggest_max_backlog(
+    app: Celery, settings: Settings, queue: str, number: int
+) -> tuple[str, ...]:
+    """Return the lines that limit a queue's backlogs to about *number* jobs, unless the limit is that low already."""
+    number -= number % 10 ** (len(str(number)) - 1)  # 2,340 becomes 2,000.
+    if (settings.get_max_backlog(queue) or math.inf) <= number:
+        return ()
+    by_queue = settings.max_backlog
+    value = {**by_queue, queue: number} if isinstance(by_queue, Mapping) else number
+    return (
+        "# Afterwards, keep one tenant from filling Redis:",
+        f"{spell_setting(app, 'strategies_max_backlog')} = {json.dumps(value)}",
+    )
+
+
+@register("workers")
+def check_lost_jobs(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterator[Finding]:
+    """Report the jobs of which workers have found only the reference, until a day after the last one."""
+    for queue, count in queries.count_lost(store, snapshot.queues).items():
+        message = f"{queue} has lost {format_count(count)}, because keys were evicted or deleted"
+        yield Finding(
+            "keys", message, "set maxmemory-policy to noeviction, and publish the jobs again"
+        )
