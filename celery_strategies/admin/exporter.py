@@ -110,6 +110,11 @@ METRICS = {
     "failed_dropped_total": Metric(
         "Failed jobs that the retention has dropped.", ("queue",), CounterMetricFamily
     ),
+    "expired_jobs_total": Metric(
+        "Jobs that a worker has discarded without running them, because they had expired.",
+        ("queue", "task"),
+        CounterMetricFamily,
+    ),
     "merged_calls_total": Metric(
         "Calls of unique or debounced tasks that were merged into an equal job.",
         ("queue", "task"),
@@ -170,7 +175,11 @@ METRICS = {
 }
 
 #: The metric of each counter of ``Stats`` that is not an outcome of ``attempts_total``.
-TASK_COUNTERS = {"merged": "merged_calls_total", "yielded": "yields_total"}
+TASK_COUNTERS = {
+    "expired": "expired_jobs_total",
+    "merged": "merged_calls_total",
+    "yielded": "yields_total",
+}
 
 #: All histograms, named in the same way.
 HISTOGRAMS = {

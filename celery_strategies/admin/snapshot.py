@@ -119,6 +119,11 @@ class Activity:
         """The recent attempts that have ended in a retry, as a fraction of all. None if there were none."""
         return self.recent.retry_rate if self.recent else None
 
+    @property
+    def expired(self) -> int | None:
+        """The number of jobs that were recently discarded as expired. None if unknown."""
+        return self.recent.expired if self.recent else None
+
 
 @dataclass(frozen=True)
 class Task:
@@ -130,6 +135,12 @@ class Task:
     paused_until: float | None
     #: The jobs that workers have set aside because of a pause.
     paused: int
+
+    @property
+    def recent_jobs(self) -> int:
+        """The number of recent attempts and expired jobs. Lists show the busiest tasks first by this figure."""
+        recent = self.activity.recent or Stats()
+        return recent.attempts + recent.expired
 
     @property
     def only_retries(self) -> bool:

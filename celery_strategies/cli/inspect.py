@@ -43,8 +43,9 @@ ACTIVITY_HEADERS = ("throughput", "failure rate", "retry rate")
 def status(client: Client, watch: bool, as_json: bool) -> None:
     """Show what is wrong, the queues, the tasks and the workers.
 
-    Wait is the age of the oldest waiting job, also if it waits for a limit. Throughput, attempts, rates and
-    run times cover the last five minutes. "-" means unknown, or that there is nothing to compute the figure from.
+    Wait is the age of the oldest waiting job, also if it waits for a limit. Throughput, attempts, rates, run
+    times and expired jobs cover the last five minutes. "-" means unknown, or that there is nothing to compute the
+    figure from.
     """
     checker = Checker(client.app)
     while True:
@@ -118,10 +119,8 @@ def _format_activity(activity: Activity) -> tuple[Cell, ...]:
 
 
 def _print_active_tasks(snapshot: Snapshot) -> None:
-    """Print the tasks that are paused or have recently run, if there are any."""
-    active = [
-        task for task in snapshot.tasks.values() if task.paused_until or task.activity.throughput
-    ]
+    """Print the tasks that are paused, or whose jobs have recently run or expired, if there are any."""
+    active = [task for task in snapshot.tasks.values() if task.paused_until or task.recent_jobs]
     if active:
         max_rows = MAX_STATUS_TASKS + sum(bool(task.paused_until) for task in active)
         _print_tasks(active, max_rows, "`celery strategies tasks` lists them")
@@ -168,8 +167,10 @@ def _print_workers(snapshot: Snapshot) -> None:
 
 
 def _format_notes(queue: Queue) -> str:
-    """Name the holder of a queue's lock and its standby workers, and count the failed jobs that are gone."""
+    """Name the holder of a queue's lock and its standby workers, and count the jobs that are gone."""
     notes = []
+    if expired := queue.activity.expired:
+        notes.append(f"{format_count(expired)} expired")
     if queue.lock_holder:
         notes.append(f"locked by {queue.lock_holder}")
     if queue.standby:
@@ -229,22 +230,24 @@ def tasks(client: Client, max_rows: int, as_json: bool) -> None:
 def _print_tasks(all_tasks: list[Task], max_rows: int, more_hint: str | None = None) -> None:
     """Print the table of tasks: paused ones first, then the busiest."""
     rows = []
-    for task in sorted(
-        all_tasks, key=lambda task: (not task.paused_until, -(task.activity.throughput or 0))
-    ):
+    for task in sorted(all_tasks, key=lambda task: (not task.paused_until, -task.recent_jobs)):
         recent = task.activity.recent or Stats()
-        note = None
+        notes = []
         if task.paused_until:
-            note = f"{format_pause(task.paused_until)}, {format_count(task.paused)} set aside"
+            notes.append(
+                f"{format_pause(task.paused_until)}, {format_count(task.paused)} set aside"
+            )
         elif recent.yielded:
-            note = format_count(recent.yielded, "yield")
+            notes.append(format_count(recent.yielded, "yield"))
+        if recent.expired:
+            notes.append(f"{format_count(recent.expired)} expired")
         rows.append(
             (
                 format_task(task.name),
                 *_format_activity(task.activity),
                 Seconds(recent.mean_run_time),
                 Seconds(recent.p95_run_time),
-                note,
+                "; ".join(notes),
             )
         )
     headers = ("task", *ACTIVITY_HEADERS, "mean", "p95", "")

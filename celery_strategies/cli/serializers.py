@@ -169,6 +169,7 @@ def _serialize_activity(activity: Activity) -> dict[str, object]:
         "throughput": activity.throughput,
         "failure_rate": activity.failure_rate,
         "retry_rate": activity.retry_rate,
+        "expired": activity.expired,
         "mean_run_time": recent.mean_run_time,
         "p95_run_time": recent.p95_run_time,
         "totals": {counter: getattr(activity.totals, counter) for counter in COUNTERS},

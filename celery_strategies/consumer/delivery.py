@@ -19,7 +19,6 @@ from celery_strategies.broker.constants import (
 from celery_strategies.broker.models import (
     Envelope,
     FailureCause,
-    RecordState,
     RequeueReason,
     Reservation,
     decode_envelope,
@@ -61,8 +60,8 @@ class Delivery:
     is_acked = False
     #: What ``message.reject()`` results in. By default, the message is dropped.
     reject_as: Aborted | None = None
-    #: The state in which the history keeps the job, if Celery discards it.
-    discarded_as: RecordState | None = None
+    #: The outcome if Celery discards the job, with what a gate has found out about the reason.
+    discard_as: Discarded | None = None
     #: When the job has started, in ``time.monotonic()`` seconds.
     started_at: float | None = None
     #: The seconds for which the job has run in earlier deliveries that this one continues.
@@ -162,7 +161,9 @@ class Delivery:
         if not self.is_acked:
             # Celery deliberately leaves some messages unacked, and expects their redelivery.
             return Requeued(RequeueReason.REJECTED)
-        return Discarded(self.discarded_as) if self.started_at is None else Finished()
+        if self.started_at is None:
+            return self.discard_as or Discarded()
+        return Finished()
 
     def settle(self, outcome: Outcome) -> None:
         """End the delivery, unless it has ended already. Waits until Redis has confirmed the outcome.

@@ -52,9 +52,11 @@ class Discarded(Outcome):
 
     #: In which state the history keeps the job. None if it is dropped for another reason.
     state: RecordState | None = None
+    #: How the statistics count the job. They count only the expired ones.
+    stats_entry: bytes = b""
 
     def write(self, store: Store, ending: Ending) -> None:
-        store.ack(ending.tag, started=False, discarded_as=self.state)
+        store.ack(ending.tag, started=False, stats_entry=self.stats_entry, discarded_as=self.state)
 
 
 class Throttled(Outcome):

@@ -28,6 +28,7 @@ from celery_strategies.broker.models import (
     TaskLimit,
 )
 from celery_strategies.broker.models.ids import normalize_tenant
+from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.consumer.outcomes import (
     Aborted,
     Discarded,
@@ -108,7 +109,7 @@ def discard_if_expired_or_revoked(delivery: TaskDelivery, call: Call) -> Outcome
         delivery.run_instead = lambda _: delivery.report_cancellation(CancelReason.REVOKED)
         return Discarded(RecordState.CANCELLED)
     if has_expired:
-        return Discarded(RecordState.EXPIRED)
+        return Discarded(RecordState.EXPIRED, encode_stats_entry("expired", call.task_name))
     return Discarded(RecordState.CANCELLED) if task_id in state.revoked else None
 
 

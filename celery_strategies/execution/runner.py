@@ -269,9 +269,9 @@ class TaskRunner(Consumer):
             delivery.settle(outcome)
             return
         if isinstance(outcome, Discarded):
-            delivery.discarded_as = outcome.state
+            delivery.discard_as = outcome
         elif state.revoked_stamps and not delivery.run_instead:
-            delivery.discarded_as = RecordState.CANCELLED
+            delivery.discard_as = Discarded(RecordState.CANCELLED)
         if delivery.resumes:
             # The job has started in time. Its request must not expire, but its retries inherit the expiry.
             delivery.expires = fields.get("expires")

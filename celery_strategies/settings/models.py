@@ -122,6 +122,7 @@ CheckName = Literal[
     "disk",
     "event loop",
     "eviction",
+    "expired",
     "failed jobs",
     "failures",
     "fair share",

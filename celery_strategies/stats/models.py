@@ -124,6 +124,7 @@ class Stats(Figures):
         retried: Attempts that published a retry.
         backoff: Attempts that raised ``Backoff``, and were put back.
         merged: Calls of unique or debounced tasks that got no job of their own. These are not attempts.
+        expired: Jobs that a worker has discarded because their ``expires`` had passed. These are not attempts.
         yielded: How often jobs gave up their slot at a checkpoint, to resume later. These are not attempts.
             They include the retries of resumable jobs after a ``BacklogFullError``.
         run_times: The attempts of a worker that has died are not measured.
@@ -136,6 +137,7 @@ class Stats(Figures):
     retried: int = 0
     backoff: int = 0
     merged: int = 0
+    expired: int = 0
     yielded: int = 0
     run_times: Histogram = field(default_factory=Histogram)
 
@@ -148,6 +150,11 @@ class Stats(Figures):
     def finished(self) -> int:
         """The number of attempts with which a job has ended."""
         return self.succeeded + self.ignored + self.expected + self.failed
+
+    @property
+    def finished_or_expired(self) -> int:
+        """The number of jobs that have ended, with or without running."""
+        return self.finished + self.expired
 
     @property
     def failure_rate(self) -> float | None:

@@ -24,7 +24,8 @@ DEFINITIONS = {
     "failed": "Jobs that are kept after their last attempt has failed, or because no worker could run them.",
     "succeeded": "The newest jobs that have succeeded, as many as strategies_history keeps. Not a total.",
     "cancelled": "The newest jobs that were cancelled or revoked. They are kept together with the succeeded ones.",
-    "expired": "The newest jobs that a worker has discarded as expired. They are kept in the same way.",
+    "expired": "Jobs that a worker has discarded because their expires had passed. A task's figure counts all of "
+    "them. The list of jobs has only the newest, which are kept together with the succeeded ones.",
     "backlog": "The waiting, throttled and paused jobs.",
     "wait": "The age of the oldest waiting job, from its publication, ETA or yield. It may wait for a slot or "
     "for a limit. Paused jobs do not count. >= marks a lower bound.",
@@ -112,6 +113,7 @@ USAGE_COLUMNS: list[Column[TenantRow]] = [
 TASK_COLUMNS: list[Column[Task]] = [
     Column("task", lambda task: task.name, is_text=True),
     Column("attempts", lambda task: task.activity.recent and task.activity.recent.attempts),
+    Column("expired", lambda task: task.activity.expired),
     Column("throughput", lambda task: task.activity.throughput),
     Column("failure rate", lambda task: task.activity.failure_rate),
     Column("retry rate", lambda task: task.activity.retry_rate),

@@ -62,6 +62,7 @@ DEBOUNCE_MS, MAX_DEBOUNCE_MS = 300, 1200
 KEY_NAMES = (KombuNames(), KombuNames("app:", sep=":"))
 PRIORITIES = (0, 3, 9)
 SUCCESS = b"1 succeeded:0:task"
+EXPIRY = b"0 expired::task"
 UUID_TENANT = "c0000000-0000-0000-0000-000000000000"
 
 
@@ -697,16 +698,21 @@ class Simulation:
 
     def ack(self, worker: Worker, slot: int, *, has_succeeded: bool = False) -> None:
         started = worker.deliveries[slot].started_at is not None
+        # A slot also discards revoked jobs, and those are not counted.
+        is_counted_as_expired = not (started or has_succeeded) and slot % 2 == 0
         call = partial(
             self.store.ack,
             started=started,
-            stats_entry=SUCCESS * has_succeeded,
+            stats_entry=EXPIRY if is_counted_as_expired else SUCCESS * has_succeeded,
             discarded_as=None if started else RecordState.EXPIRED,
         )
         with self._check_credit(worker, slot):
             job = self.model.jobs.pop(self._settle(worker, slot, call).name)
         if has_succeeded:
             self.add_to_history(job)
+        elif is_counted_as_expired:
+            self.usage.add_expired_job(job.queue)
+            self.add_to_history(job, "expired")
         elif job.cancel_reason or not started:
             self.add_to_history(job, "cancelled" if job.cancel_reason else "expired")
 

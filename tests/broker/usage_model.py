@@ -17,7 +17,7 @@ ONE_SECOND.add_start(2)
 
 
 class UsageModel:
-    """The updates that workers have sent, and the failures that the scripts must have counted."""
+    """The updates that workers have sent, and the failed and expired jobs that the scripts must have counted."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -26,10 +26,14 @@ class UsageModel:
         self._halfway: list[tuple[Iterator[None], str]] = []
         self._rival_compacts = itertools.cycle([True, False])
         self._succeeded = Counter[str]()
+        self._expired = Counter[str]()
         self._expected = defaultdict[str, dict[str | None, Usage]](lambda: defaultdict(Usage))
 
     def add_failure(self, queue: str, tenant: str | None) -> None:
         self._expected[queue][tenant].failures += 1
+
+    def add_expired_job(self, queue: str) -> None:
+        self._expired[queue] += 1
 
     def prepare_update(
         self, worker_id: str, queue: str, tenant: str | None
@@ -62,6 +66,8 @@ class UsageModel:
         assert counters.total == Usage.add_up(expected.values()), "wrong total of usage"
         failed = sum(each.failed for each in counters.tasks.values())
         assert failed == counters.total.failures, "tasks and tenants disagree about the failures"
+        expired = sum(each.expired for each in counters.tasks.values())
+        assert expired == self._expired[queue], "wrong count of expired jobs"
         succeeded = sum(each.succeeded for each in counters.tasks.values())
         assert succeeded >= self._succeeded[queue], "the count of successes has decreased"
         self._succeeded[queue] = succeeded

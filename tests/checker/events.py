@@ -41,7 +41,7 @@ EventKind: TypeAlias = Literal[
     # A record that disagrees with the keys that refer to it, after a fault or at the end.
     "inconsistent",
     # Read from Redis at the end. A job is "failed" if it was kept with an exception, and else "aborted".
-    "result", "failed", "aborted", "succeeded", "discarded", "leftover", "usage", "memory",
+    "result", "failed", "aborted", "succeeded", "discarded", "leftover", "usage", "expired", "memory",
 ]  # fmt: skip
 #: ``overrun`` exceeds its time limit, ``terminate`` is terminated while it runs, ``poison`` kills its process,
 #: ``backoff`` raises ``Backoff`` once, ``spawn`` publishes other jobs while it runs, and ``cancel`` is revoked after

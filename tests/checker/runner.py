@@ -187,6 +187,8 @@ def _record_final_state(workload: Workload) -> None:
             kind, job.since or 0, job=job.id, text=failure.get("error") or failure["reason"]
         )
     for queue in _take_snapshot(cluster).queues.values():
+        counts = {"counted": queue.activity.totals.expired, "kept": queue.counts.expired}
+        journal.record("expired", text=queue.name, fields=counts)
         for tenant, usage in (queue.usage_counters.tenants or {None: Usage()}).items():
             figures = {"tenant": tenant, "starts": usage.starts, "slot_seconds": usage.slot_seconds}
             journal.record("usage", text=queue.name, fields=figures)

@@ -519,6 +519,14 @@ def test_usage_agrees_with_the_runs_unless_a_fault_follows_them(starts, seconds,
     assert not build(starts, seconds).kill(3, "container").check()
 
 
+@pytest.mark.parametrize(
+    ("counted", "rules"), [(0, {"expired count"}), (1, set()), (2, {"expired count"})]
+)
+def test_an_expired_job_is_counted_once(counted, rules):
+    history = Builder().publish("a", result="REVOKED", expires=0.001)
+    assert history.add(30, "expired", fields={"counted": counted, "kept": 1}).check() == rules
+
+
 def test_a_job_that_ended_at_its_time_limit_does_not_prove_that_no_slot_was_free():
     history = Builder().publish("slow", result="FAILURE TimeLimitExceeded", behavior="overrun")
     history.run("slow", 0).publish("busy").run("busy", 0.2)

@@ -355,7 +355,7 @@ class Collector:
         lock_holders = (worker.name for worker in self.workers if worker.id == stored.lock_owner)
         totals = counters.tasks
         recent = usage.tasks
-        is_measured = workers or any(stats.attempts for stats in recent.values())
+        is_measured = workers or any(stats.attempts or stats.expired for stats in recent.values())
         window_seconds = max(1, usage.seconds) if is_measured else None
         queue = Queue(
             name=name,

@@ -1,4 +1,4 @@
-"""Report the jobs that fail or are retried, with one finding for each error. ``outbreaks.py`` has the rules."""
+"""Report the jobs that fail, expire or are retried. ``outbreaks.py`` has the rules."""
 
 from __future__ import annotations
 
@@ -19,10 +19,16 @@ from celery_strategies.admin.diagnosis.outbreaks import (
     Outcomes,
     Tally,
     find_crashes,
+    find_expiring_tasks,
     find_outbreaks,
     find_retry_storms,
 )
-from celery_strategies.admin.formatting import build_command, format_count, format_subjects
+from celery_strategies.admin.formatting import (
+    build_command,
+    format_count,
+    format_duration,
+    format_subjects,
+)
 from celery_strategies.admin.jobs.describe import describe_job
 from celery_strategies.admin.models import Job
 from celery_strategies.admin.snapshot import JobState, Queue, Snapshot
@@ -71,6 +77,25 @@ def check_failures(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterat
         failure.error in findings and not failure.has_started for failure in sample.failures
     ):
         yield from _check_not_run(snapshot)
+
+
+@register("jobs")
+def check_expired_jobs(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the tasks whose jobs expire unusually often."""
+    if not (tasks := find_expiring_tasks(Outcomes.read(snapshot))):
+        return
+    count = round(sum(tally.hits for tally in tasks.values()))
+    seconds = snapshot.now - min(tally.since for tally in tasks.values())
+    names = sorted(tasks, key=lambda task: -tasks[task].hits)
+    message = (
+        f"{format_count(count)} expired without running in the last "
+        f"{format_duration(max(1, seconds), decimals=0)}, in {format_subjects('task', names)}"
+    )
+    hint = (
+        "compare their `expires` with the queue's wait. If they have not waited that long, "
+        "check how the producer computes it, and its clock and time zone"
+    )
+    yield Finding.warning("expired", message, hint).affecting(count)
 
 
 def _read_jobs(reader: MessageReader, queue: Queue, state: JobState) -> list[Job]:

@@ -1,4 +1,4 @@
-"""Find out from the statistics whether jobs fail or are retried more often than usual. This module does no I/O.
+"""Find out from the statistics whether jobs fail, expire or are retried more than usual. This module does no I/O.
 
 Such a rise is an *outbreak*. The statistics have no errors: ``error_groups.py`` takes those from the failed jobs.
 """
@@ -134,7 +134,9 @@ def _accumulate(parts: Sequence[Tally], now: float) -> tuple[list[Tally], Tally]
 
 def find_outbreaks(outcomes: Outcomes) -> list[Outbreak]:
     """Return the tasks and workers whose jobs are failing unusually often, and the whole if that is."""
-    usual_rates = {task: _get_usual_failure_rate(outcomes, task) for task in outcomes.tasks}
+    usual_rates = {
+        task: _get_usual_rate(outcomes, task, "failed", "finished") for task in outcomes.tasks
+    }
     parts = defaultdict[tuple[Scope, str], list[Tally]](list)
     for interval in outcomes:
         finished = expected = 0.0
@@ -151,17 +153,44 @@ def find_outbreaks(outcomes: Outcomes) -> list[Outbreak]:
         for worker in interval.workers.values():
             tally = Tally(interval.start, worker.finished, worker.failed, rate * worker.finished)
             parts["worker", worker.name].append(tally)
-    outbreaks = []
-    for (scope, name), own in parts.items():
-        totals, latest = _accumulate(own, outcomes.now)
-        clearest = max(totals, key=lambda tally: tally.deviations)
-        if clearest.deviations >= MIN_DEVIATIONS and latest.is_high:
-            outbreaks.append(Outbreak(scope, name, clearest))
-    return outbreaks
+    return [
+        Outbreak(scope, name, tally)
+        for (scope, name), own in parts.items()
+        if (tally := _find_rise(own, outcomes.now))
+    ]
 
 
-def _get_usual_failure_rate(outcomes: Outcomes, task: str) -> float:
-    rate = outcomes.get_earlier_rate(task, "failed", "finished")
+def find_expiring_tasks(outcomes: Outcomes) -> dict[str, Tally]:
+    """Return the tasks whose jobs expire unusually often, by the same rule as for failures.
+
+    If no task stands out but all tasks together do, return each task that has had an expired job since then.
+    """
+    parts = defaultdict[str, list[Tally]](list)
+    for interval in outcomes:
+        for task, stats in interval.tasks.items():
+            jobs = stats.finished_or_expired
+            rate = _get_usual_rate(outcomes, task, "expired", "finished_or_expired")
+            parts[task].append(Tally(interval.start, jobs, stats.expired, rate * jobs))
+    found = {task: tally for task, own in parts.items() if (tally := _find_rise(own, outcomes.now))}
+    if found or not parts:
+        return found
+    if whole := _find_rise([part for own in parts.values() for part in own], outcomes.now):
+        for task, stats in outcomes.add_up(whole.since, outcomes.intervals).tasks.items():
+            if stats.expired:
+                found[task] = Tally(whole.since, stats.finished_or_expired, stats.expired, 0)
+    return found
+
+
+def _find_rise(parts: Sequence[Tally], now: float) -> Tally | None:
+    """Return the total since the hits began to rise. Return None if they have not risen, or are normal again."""
+    totals, latest = _accumulate(parts, now)
+    clearest = max(totals, key=lambda tally: tally.deviations)
+    return clearest if clearest.deviations >= MIN_DEVIATIONS and latest.is_high else None
+
+
+def _get_usual_rate(outcomes: Outcomes, task: str, counter: str, of: str) -> float:
+    """Return how often a task's jobs usually fail or expire, within the bounds of what can count as usual."""
+    rate = outcomes.get_earlier_rate(task, counter, of)
     return min(MAX_USUAL_FAILURE_RATE, max(MIN_USUAL_FAILURE_RATE, rate))
 
 

@@ -173,7 +173,7 @@ def _build_task_table(tasks: Iterable[Task], charts: Charts, prefix: str = "") -
     """Return a table of tasks for the period of the charts, by default the busiest first."""
     tasks = [replace(task, activity=charts.get_activity(task.name)) for task in tasks]
     return build_table(
-        sorted(tasks, key=lambda task: (-(task.activity.throughput or 0), task.name)),
+        sorted(tasks, key=lambda task: (-task.recent_jobs, task.name)),
         columns.TASK_COLUMNS,
         is_paused=lambda task: task.paused_until,
         prefix=prefix,

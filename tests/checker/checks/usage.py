@@ -44,6 +44,15 @@ def check_usage(history: History) -> Iterator[Violation]:
             yield Violation("usage seconds", message)
 
 
+def check_expired_jobs(history: History) -> Iterator[Violation]:
+    """Each job that the history keeps as expired is counted, and none is counted twice or without an expiry."""
+    figures = [each.fields or {} for each in history.select("expired")]
+    counted, kept = (sum(each[name] for each in figures) for name in ("counted", "kept"))
+    most = sum(job.expires is not None for job in history.jobs.values())
+    if not kept <= counted <= most:
+        yield Violation("expired count", f"{counted} expired jobs are counted for {kept} to {most}")
+
+
 def _may_be_uncounted(history: History, run: Run) -> bool:
     """Return whether a fault may have come between a part of a run and its update."""
     worker = run.worker

@@ -1,0 +1,98 @@
+"""Jobs that expire are counted, and unusually many are a finding."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from datetime import datetime, timezone
+
+import pytest
+
+from celery_strategies.admin.diagnosis.outbreaks import Outcomes, find_expiring_tasks
+from celery_strategies.stats.models import Stats, UsageByTenant
+from tests.admin.test_exporter import scrape
+
+
+@pytest.fixture
+def send_expired(send):
+    def send_expired(count, **options):
+        past = datetime.fromtimestamp(time.time() - 3000, timezone.utc)
+        send(" ".join(["late"] * count), expires=past, **options)
+
+    return send_expired
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"strategies_history": 1}, {"strategies_fair_share": True, "task_acks_late": True}],
+    ids=str,
+)
+def test_an_expired_job_is_counted_but_is_no_attempt(
+    app, make_worker, send, send_expired, command, settings
+):
+    worker = make_worker(**settings)
+    send("a")
+    send_expired(2)
+    send_expired(1, countdown=60)
+    worker.drain()
+    status = json.loads(command("status --json"))
+    for figures in (status["queues"]["jobs"], status["tasks"]["work"]):
+        assert (figures["expired"], figures["totals"]["expired"]) == (3, 3)
+        assert (figures["totals"]["succeeded"], figures["failure_rate"]) == (1, 0)
+    assert scrape(app)["expired_jobs_total", "jobs", "work"] == 3
+
+
+def test_a_revoked_job_is_not_counted_as_expired(app, make_worker, send, command):
+    worker = make_worker()
+    send("a", task_id="a", expires=600)
+    worker.control("revoke", task_id="a")
+    worker.drain()
+    assert json.loads(command("status --json"))["queues"]["jobs"]["expired"] == 0
+
+
+def test_status_shows_a_task_whose_jobs_all_expire(make_worker, send, send_expired, command, clock):
+    worker = make_worker()
+    send_expired(20)
+    worker.run_for(clock, 10)
+    output = command("status")
+    assert re.match(
+        r"WARN  expired: 20 jobs expired without running in the last \d+ s, in task work\n", output
+    )
+    assert re.search(r"(?m)^jobs .* 20 jobs expired$", output)
+    assert re.search(r"(?m)^work .* 20 jobs expired$", output)
+    send("a")  # The update for this job takes the counts so far, and so dates them.
+    worker.run_for(clock, 20)
+    send(" ".join("a" * 40))
+    worker.run_for(clock, 45, 5)
+    assert "WARN" not in command("status")
+
+
+def build_outcomes(recent: dict[str, Stats], earlier: Stats | None = None) -> Outcomes:
+    totals = {task: Stats.add_up([stats, earlier or Stats()]) for task, stats in recent.items()}
+    return Outcomes(60, {"jobs": [UsageByTenant(start=0, end=60, tasks=recent)]}, totals)
+
+
+@pytest.mark.parametrize(
+    ("earlier_percent", "recent_percent", "is_reported"),
+    [(0, 5, False), (0, 14, True), (12, 14, False), (12, 40, True), (100, 100, True)],
+)
+def test_jobs_must_expire_twice_as_often_as_usual(earlier_percent, recent_percent, is_reported):
+    earlier = Stats(succeeded=100 * (100 - earlier_percent), expired=100 * earlier_percent)
+    recent = Stats(succeeded=3 * (100 - recent_percent), expired=3 * recent_percent)
+    found = find_expiring_tasks(build_outcomes({"mail": recent}, earlier))
+    assert list(found) == ["mail"] * is_reported
+
+
+def test_a_few_expired_jobs_raise_no_alarm():
+    assert find_expiring_tasks(build_outcomes({"poll": Stats(expired=3)})) == {}
+
+
+def test_many_rare_tasks_that_all_expire_add_up():
+    tasks = {f"task{number}": Stats(expired=2) for number in range(10)}
+    assert find_expiring_tasks(build_outcomes(tasks)).keys() == tasks.keys()
+
+
+def test_a_task_with_an_everyday_expiry_is_not_named_beside_the_cause():
+    tasks = {"mail": Stats(expired=200), "poll": Stats(succeeded=100, expired=2)}
+    assert list(find_expiring_tasks(build_outcomes(tasks))) == ["mail"]
