@@ -301,9 +301,14 @@ class _Explainer:
 
     def check_workers(self) -> Iterator[str]:
         """Report a queue that has no consumer."""
-        if not self.queue.consumers:
-            name = self.queue.name
-            yield f"no worker with -P strategies consumes {name}: start one with -Q {shlex.quote(name)}"
+        if self.queue.consumers:
+            return
+        problem = f"no worker with -P strategies consumes {self.queue.name}"
+        option = f"-Q {shlex.quote(self.queue.name)}"
+        if stopping := self.snapshot.get_stopping_workers(self.queue):
+            yield f"{problem}, and {format_names(stopping)} must finish stopping: wait, or start another with {option}"
+        else:
+            yield f"{problem}: start one with {option}"
 
     def check_pause(self) -> Iterator[str]:
         """Report a paused queue, tenant or task, also before a worker has set the job aside."""

@@ -483,6 +483,15 @@ class Snapshot:
         incomplete = {name for partition in unreachable for name in partition.queues}
         return [queue for queue in self.queues.values() if queue.name not in incomplete]
 
+    def get_stopping_workers(self, queue: Queue) -> list[str]:
+        """Return the names of the workers that have consumed a queue, and are now finishing their last jobs.
+
+        Args:
+            queue: A queue of this snapshot.
+        """
+        stopping = (worker for worker in self.workers if worker.status == "stopping")
+        return sorted({worker.name for worker in stopping if queue.name in worker.queues})
+
     def get_partition_name(self, worker: RegisteredWorker) -> str:
         """Return the key in ``parts`` of the partition that a worker serves.
 

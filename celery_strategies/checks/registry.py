@@ -107,11 +107,15 @@ def remove_silenced(findings: Iterable[Finding], settings: Settings) -> list[Fin
 def remove_effects(findings: Collection[Finding]) -> list[Finding]:
     """Return the findings without those that another one explains."""
     tenants = {tenant for finding in findings for tenant in finding.explains_crowding}
-    return [
-        finding
-        for finding in findings
-        if finding.check != "crowding" or finding.target["tenant"] not in tenants
-    ]
+    about_memory = {finding.message for finding in findings if finding.check == "memory"}
+
+    def is_explained(finding: Finding) -> bool:
+        if finding.check == "crowding":
+            return finding.target["tenant"] in tenants
+        # The server's own check says that it is full. The check that has a snapshot goes on to say with what.
+        return any(other.startswith(finding.message) for other in about_memory - {finding.message})
+
+    return [finding for finding in findings if not is_explained(finding)]
 
 
 def register(scope: Scope) -> Callable[[CheckT], CheckT]:

@@ -27,7 +27,7 @@ EVICTIONS = {
 OUT_OF_MEMORY = Finding(
     "memory",
     "Redis is out of memory and refuses new jobs",
-    "raise maxmemory, or start more workers",
+    "raise maxmemory, or make room by deleting old results or a backlog that is not needed",
 )
 
 
@@ -53,7 +53,8 @@ def check_server(store: Store) -> Iterator[Finding]:
         loses_jobs = info.get("maxmemory") != "0" and policy.startswith("allkeys")
         if loses_jobs and (evicted := int(info.get("evicted_keys", 0))):
             message += f". Its count of evicted keys is {evicted:,}, so jobs may already be lost"
-        yield Finding("eviction", message, "set it to noeviction", is_error=loses_jobs)
+        hint = "set it to noeviction. If this Redis is also a cache, move the cache first, or it will fill Redis"
+        yield Finding("eviction", message, hint, is_error=loses_jobs)
     if "err" in (info.get("rdb_last_bgsave_status"), info.get("aof_last_write_status")):
         yield Finding("disk", "Redis cannot write to disk", "free disk space; see the Redis log")
     if get_memory_share(info) > 1:
@@ -92,7 +93,11 @@ def check_persistence(store: Store) -> Iterator[Finding]:
     info = store.get_server_info()
     if info.get("aof_enabled") == "0" and info.get("connected_slaves", "0") == "0":
         message = "Redis has appendonly no: a crash loses all jobs since its last snapshot"
-        yield Finding.warning("persistence", message, "set appendonly to yes")
+        hint = (
+            "set appendonly to yes with CONFIG SET, and only then in redis.conf. "
+            "After a change of the file alone, Redis would restart without its data"
+        )
+        yield Finding.warning("persistence", message, hint)
 
 
 def poll_stock_workers(app: Celery, own_workers: Collection[str] = ()) -> dict[str, set[str]]:

@@ -23,6 +23,10 @@ from tests.support.client import cancel_job
 
 FAIR = QueueOptions(tenant_header="fair_key")
 RUNS_ON = "stop at the next checkpoint. A job that never calls checkpoint() runs on to its end"
+MAY_GO_ON = (
+    "New jobs that a running job publishes with delay() are not cancelled. "
+    "To stop a task that repeats itself, pause it or its tenant, and cancel again when none of its jobs runs"
+)
 
 
 @pytest.fixture
@@ -91,6 +95,7 @@ def test_a_cancel_is_counted_confirmed_and_audited(command, send, start, store):
     assert command("jobs cancel --task work --dry-run").splitlines() == [
         "2 jobs would be cancelled",
         f"1 running job would {RUNS_ON}",
+        MAY_GO_ON,
     ]
     assert "Cancel 2 jobs? This cannot be undone." in command("jobs cancel --task work", 1)
     assert "cancel applies only to jobs that are" in command("jobs cancel --state failed", 1)
@@ -100,6 +105,7 @@ def test_a_cancel_is_counted_confirmed_and_audited(command, send, start, store):
     assert command("jobs cancel --task work -f").splitlines() == [
         "2 jobs cancelled",
         f"1 running job will {RUNS_ON}",
+        MAY_GO_ON,
     ]
     [entry] = iter_audit_log(store)
     assert (entry.action, entry.details) == ("cancel jobs", {"task": "work", "changed": 2})
@@ -179,6 +185,7 @@ def test_a_job_that_is_not_terminated_is_an_error(
         "1 job cancelled",
         f"1 running job not terminated: {reason}",
         f"1 running job will {RUNS_ON}",
+        MAY_GO_ON,
     ]
     assert (queues.get_job("a").is_revoked, broadcast.called) == (True, is_tried)
 

@@ -102,7 +102,8 @@ def test_stock_workers_take_over_after_a_rollback(
 
 def test_doctor_and_repair_report_a_healthy_system(fair_share, run_cli, command, start_worker):
     start_worker("jobs")
-    assert run_cli("doctor").splitlines()[1:] == ["      -> set appendonly to yes"]
+    [_, hint] = run_cli("doctor").splitlines()
+    assert hint.startswith("      -> set appendonly to yes with CONFIG SET")
     assert command("repair") == "Nothing to repair.\n"
 
 

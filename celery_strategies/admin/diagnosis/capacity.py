@@ -173,6 +173,7 @@ def _read_backlog(
         for summary in summaries
     ]
     waiting = sum(job_list.total for job_lists in lists for job_list in job_lists)
+    live = [worker for worker in snapshot.workers if not is_silent(worker, snapshot.now)]
     return Backlog(
         now=snapshot.now,
         queues=[queue.name for queue in sorted(queues, key=lambda queue: -queue.counts.waiting)],
@@ -184,6 +185,16 @@ def _read_backlog(
         runs=_read_runs(store, snapshot.now, jobs),
         slots=SlotHistory.build(queues, intervals, snapshot.now),
         histories=histories,
+        stopping={
+            worker.name: _read_runs(store, snapshot.now, worker.running_jobs)
+            for worker in live
+            if worker.stopping
+        },
+        other_workers={
+            worker.name
+            for worker in live
+            if not worker.stopping and worker not in queues[0].consumers
+        },
     )
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
+from celery_strategies.admin.diagnosis.factors.slots import STOPPING_HINT
 from celery_strategies.admin.formatting import (
     build_command,
     format_count,
     format_names,
     format_subjects,
 )
-from celery_strategies.admin.snapshot import Snapshot
+from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.checks.server import Poll
 from celery_strategies.partitions import PartitionStore
@@ -34,11 +35,20 @@ def check_consumers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> It
             )
             yield Finding("consumers", message, build_command("rollback", queue=name))
         elif ready and not has_stock:
-            hint = f"start one with -Q {shlex.quote(name)}{options}"
-            message = f"no worker consumes {name}"
-            if gone := sorted({worker.name for worker in queue.usage.workers.values()}):
-                message += f". In the last five minutes, {format_subjects('worker', gone)} did"
-            yield Finding("consumers", message, hint, jobs=ready)
+            yield _describe_missing_worker(snapshot, queue, options).affecting(ready)
+
+
+def _describe_missing_worker(snapshot: Snapshot, queue: Queue, options: str) -> Finding:
+    """Return the finding for a queue without a consumer. *options* are what a worker needs besides ``-Q``."""
+    message = f"no worker consumes {queue.name}"
+    options = f"-Q {shlex.quote(queue.name)}{options}"
+    if stopping := snapshot.get_stopping_workers(queue):
+        verb = "is" if len(stopping) == 1 else "are"
+        message += f", because {format_subjects('worker', stopping)} {verb} stopping"
+        return Finding("consumers", message, f"{STOPPING_HINT}. A new worker needs {options}")
+    if gone := sorted({worker.name for worker in queue.usage.workers.values()}):
+        message += f". In the last five minutes, {format_subjects('worker', gone)} did"
+    return Finding("consumers", message, f"start one with {options}")
 
 
 def check_ordered_queues(settings: Settings, consumed: list[str], poll: Poll) -> Iterator[Finding]:

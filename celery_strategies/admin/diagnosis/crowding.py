@@ -66,6 +66,8 @@ class Crowding:
     is_limited: bool = False
     #: The queue that ``limit`` is for. None for all queues, if it holds the slots through several.
     limit_queue: str | None = None
+    #: Whether the slots are those that the limit of the waiters' queue allows. More workers would then stay idle.
+    is_queue_full: bool = False
 
     @property
     def message(self) -> str:
@@ -97,7 +99,13 @@ class Crowding:
         """The remedy."""
         if self.is_limited:
             return "wait for its running jobs to end: its limit already allows fewer"
-        return self.command or f"add slots for {self.waiters[0].queue}"
+        if self.command:
+            return self.command
+        if self.is_queue_full:
+            return (
+                f"wait, or raise the limit of queue {self.queue} if what it protects can take more"
+            )
+        return f"add slots for {self.waiters[0].queue}"
 
     def _describe(self, waiter: Waiter) -> str:
         if waiter.tenant is None:
@@ -208,7 +216,17 @@ def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Crowding | None:
         current = tenant.limits[1]
         queues = [candidate for candidate in snapshot.queues.values() if candidate.has_tenants]
     limit = None if is_limited else _suggest_limit(queues, current)
-    return Crowding(name, home.name, count, len(jobs), harmed, limit, is_limited, current.id.queue)
+    return Crowding(
+        name,
+        home.name,
+        count,
+        len(jobs),
+        harmed,
+        limit,
+        is_limited,
+        current.id.queue,
+        queue.limit.is_full,
+    )
 
 
 def _get_contended_jobs(snapshot: Snapshot, queue: Queue) -> list[RunningJob]:

@@ -17,7 +17,7 @@ from celery_strategies.broker.models import RecordState
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.checks.registry import Finding, register
-from celery_strategies.checks.server import Poll, get_memory_share
+from celery_strategies.checks.server import OUT_OF_MEMORY, Poll, get_memory_share
 from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import Settings
 
@@ -34,18 +34,23 @@ SMALL_JOB_BYTES = 1000
 def check_full_server(
     app: Celery, settings: Settings, store: PartitionStore, snapshot: Snapshot
 ) -> Iterator[Finding]:
-    """Report a server that is nearly full, and its largest backlog if that is a cause."""
+    """Report a server that is nearly full, and whether a backlog or other data fills it."""
     info = store.get_server_info()
     if (share := get_memory_share(info)) < NEARLY_FULL:
         return
     maxmemory = int(info["maxmemory"])
-    state = f"Redis is {100 * min(1, share):.0f} % full ({maxmemory / 10**6:,.0f} MB)"
+    is_full = share > 1
+    state = OUT_OF_MEMORY.message if is_full else f"Redis is {100 * share:.0f} % full"
+    state += f" ({maxmemory / 10**6:,.0f} MB)"
     sizes = {name: _estimate_bytes(store, queue) for name, queue in snapshot.queues.items()}
     if sum(sizes.values()) >= MIN_BACKLOG_SHARE * min(1, share) * maxmemory:
         queue = snapshot.queues[max(sizes, key=sizes.__getitem__)]
         tenant, count = _find_largest_backlog(store, queue)
         backlog = f"about {format_count(count)} of {tenant}" if tenant else format_count(count)
-        message = f"{state}, and its largest backlog is {backlog} in {queue.name}"
+        message = (
+            f"{state}, and its largest backlog is {backlog} in {queue.name}. "
+            "Raise maxmemory if you can, because cancelling those jobs cannot be undone"
+        )
         hint = build_command("jobs cancel", queue=queue.name, tenant=tenant)
         config: tuple[str, ...] = ()
         if tenant and not queue.options.ordered:  # The setting does not apply to groups.
@@ -55,11 +60,13 @@ def check_full_server(
             )
             config = _suggest_max_backlog(app, settings, queue.name, max(1, int(number)))
         yield Finding(
-            "memory", message, hint, is_error=False, config=config, jobs=_count_waiting(queue)
+            "memory", message, hint, is_error=is_full, config=config, jobs=_count_waiting(queue)
         )
-    elif share <= 1:  # A full server has an error of its own.
+    else:
         hint = "raise maxmemory, or find the other data with `redis-cli --memkeys`. For results, lower result_expires"
-        yield Finding.warning("memory", f"{state}, and little of that is waiting jobs", hint)
+        yield Finding(
+            "memory", f"{state}, and little of that is waiting jobs", hint, is_error=is_full
+        )
 
 
 def _estimate_bytes(store: PartitionStore, queue: Queue) -> int:

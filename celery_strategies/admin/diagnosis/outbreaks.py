@@ -154,9 +154,9 @@ def find_outbreaks(outcomes: Outcomes) -> list[Outbreak]:
             tally = Tally(interval.start, worker.finished, worker.failed, rate * worker.finished)
             parts["worker", worker.name].append(tally)
     return [
-        Outbreak(scope, name, tally)
+        Outbreak(scope, name, rise)
         for (scope, name), own in parts.items()
-        if (tally := _find_rise(own, outcomes.now))
+        if (rise := _find_rise(own, outcomes.now))
     ]
 
 
@@ -171,7 +171,7 @@ def find_expiring_tasks(outcomes: Outcomes) -> dict[str, Tally]:
             jobs = stats.finished_or_expired
             rate = _get_usual_rate(outcomes, task, "expired", "finished_or_expired")
             parts[task].append(Tally(interval.start, jobs, stats.expired, rate * jobs))
-    found = {task: tally for task, own in parts.items() if (tally := _find_rise(own, outcomes.now))}
+    found = {task: rise for task, own in parts.items() if (rise := _find_rise(own, outcomes.now))}
     if found or not parts:
         return found
     if whole := _find_rise([part for own in parts.values() for part in own], outcomes.now):

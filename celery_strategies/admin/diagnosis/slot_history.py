@@ -31,6 +31,17 @@ class Span(NamedTuple):
     end: float
 
 
+class Loss(NamedTuple):
+    """How the number of slots has fallen."""
+
+    #: When there were last enough slots.
+    time: float
+    #: The names of the workers that took jobs then, and no longer do.
+    gone: list[str]
+    #: The names of the workers that have joined, as in a deploy with new names.
+    new: list[str]
+
+
 def is_silent(worker: RegisteredWorker, now: float) -> bool:
     """Return whether a worker has stopped sending heartbeats. It counts as alive until its lease expires."""
     return now - worker.last_heartbeat > max(MIN_SILENCE, MAX_SILENCE * worker.lease)
@@ -110,14 +121,19 @@ class SlotHistory:
                 return slots
         return 0
 
-    def find_loss(self, slots: int) -> tuple[float, list[str]]:
-        """Return when there were last so many slots, and the names of the workers that have gone since.
+    def find_loss(self, slots: int) -> Loss:
+        """Return how the number of slots has fallen below *slots*. It must have had exactly that value at some time."""
+        ends = [(end, count) for (_, count), (end, _) in pairwise(self._steps)]
+        time = max(end for end, count in ends if count >= slots)
+        # A deploy may have started new workers before it stopped the old ones. That raised the number at first.
+        last_usual = max(end for end, count in ends if count == slots)
+        current = self._get_workers(math.inf)
+        gone = self._get_workers(time) - current
+        return Loss(time, sorted(gone), sorted(current - self._get_workers(last_usual)))
 
-        There must have been that many at some time, and there must be fewer now.
-        """
-        time = max(end for (_, count), (end, _) in pairwise(self._steps) if count >= slots)
-        before = {span.worker for span in self._spans if span.start < time <= span.end}
-        return time, sorted(before - {span.worker for span in self._spans if span.end == math.inf})
+    def _get_workers(self, time: float) -> set[str]:
+        """Return the names of the workers that took jobs until a time."""
+        return {span.worker for span in self._spans if span.start < time <= span.end}
 
     def _measure(self, start: float, end: float) -> Iterator[tuple[int, float]]:
         """Yield each number of slots in a period, with the seconds for which it has lasted."""

@@ -1,8 +1,11 @@
 """Find the limits that hold jobs back, and report those that may be a mistake. This module does no I/O.
 
-A limit exists to delay jobs, so most raise no alarm. An operator's override may have been forgotten, so it is reported
-if it is a rate or leaves slots idle. A configured limit is reported if its jobs wait very long, unless it is one
-tenant's own. A task limit that all tenants share is also reported when one of them uses it up.
+A limit exists to delay jobs, so most raise no alarm. These are reported:
+
+- An operator's override that is a rate or leaves slots idle, because it may have been forgotten.
+- A task's limit that one tenant uses up while another tenant waits.
+- A limit that tenants share, if its jobs wait very long. One tenant's newsletter that goes out at the task's rate is
+  not reported, since it delays nobody else.
 """
 
 from __future__ import annotations
@@ -41,6 +44,8 @@ class Throttle:
     """A limit without capacity, and the jobs that wait for it."""
 
     limit: Limit
+    #: For how long the limit has been filled by the same jobs. 0 if it waits only for its rate.
+    held_seconds: float
     jobs_by_tenant: Counter[str | None] = field(default_factory=Counter)
     #: The age of each tenant's oldest job, in seconds.
     waits: dict[str | None, float] = field(default_factory=dict)
@@ -83,6 +88,18 @@ class Throttle:
         return name if runs_most_jobs or has_large_backlog else None
 
     @property
+    def is_used_up(self) -> bool:
+        """Whether the main tenant keeps another tenant, or jobs without one, waiting."""
+        main = self.main_tenant
+        others = (wait for tenant, wait in self.waits.items() if tenant != main)
+        return bool(main) and max(others, default=0) >= MIN_DELAY
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the limit is filled by jobs that may hang."""
+        return self.held_seconds >= LONG_DELAY
+
+    @property
     def has_key(self) -> bool:
         """Whether this is a task's limit for one key, which may be a tenant's own."""
         return self.limit.id.scope == "task" and self.limit.name.endswith("]")
@@ -96,15 +113,17 @@ class Throttle:
     @property
     def needs_attention(self) -> bool:
         """Whether to report it, by the rule at the top of this module."""
-        if self.main_tenant and self.wait >= MIN_DELAY:
+        if self.is_used_up:
             return True
         # A percentage is meant to leave slots idle, and it is what the check for crowding suggests.
         is_share = self.limit.percent and not self.limit.interval
         if self.limit.is_overridden and not is_share:
             is_costly = any(self.idle_slots.values()) or self.limit.interval
             return self.delay >= (MIN_DELAY if is_costly else LONG_DELAY)
-        is_own = self.target.tenant or self.has_key
-        return not is_own and self.delay >= LONG_DELAY
+        if self.target.tenant or self.has_key:
+            return False
+        has_one_tenant = len(self.waits) == 1 and None not in self.waits
+        return self.delay >= LONG_DELAY and (self.is_stuck or not has_one_tenant)
 
 
 def find_throttles(snapshot: Snapshot) -> list[Throttle]:
@@ -118,13 +137,23 @@ def find_throttles(snapshot: Snapshot) -> list[Throttle]:
             }
             for job_list, age in queue.ages.items():
                 if limit := _find_limit(part, queue, job_list, any(idle.values())):
-                    throttle = throttles.setdefault(limit.id, Throttle(limit))
+                    if limit.id not in throttles:
+                        throttles[limit.id] = Throttle(
+                            limit, _get_held_seconds(limit, snapshot.now)
+                        )
+                    throttle = throttles[limit.id]
                     tenant = None if queue.options.ordered else job_list.tenant
                     throttle.jobs_by_tenant[tenant] += job_list.total
                     wait = age.seconds if age else 0
                     throttle.waits[tenant] = max(wait, throttle.waits.get(tenant, 0))
                     throttle.idle_slots |= idle
     return sorted(throttles.values(), key=lambda throttle: (-throttle.jobs, throttle.limit.name))
+
+
+def _get_held_seconds(limit: Limit, now: float) -> float:
+    """Return the age of the youngest job that fills a limit, or 0 if the limit is not full."""
+    ages = [now - job.started_at for job in limit.running_jobs]
+    return min(ages) if ages and limit.is_full else 0
 
 
 def _find_limit(
@@ -171,7 +200,7 @@ def check_throttles(snapshot: Snapshot) -> Iterator[Finding]:
 def _describe(snapshot: Snapshot, throttle: Throttle) -> str:
     limit, target = throttle.limit, throttle.target
     jobs = format_count(throttle.jobs)
-    if throttle.main_tenant and not limit.is_overridden:
+    if throttle.main_tenant and throttle.is_used_up and not limit.is_overridden:
         return (
             f"{truncate_line(throttle.main_tenant)} uses up the limit {limit.name}: {jobs} of "
             f"{format_count(len(throttle.waits), 'tenant')} waiting, for up to {format_duration(throttle.wait)}"
@@ -186,29 +215,32 @@ def _describe(snapshot: Snapshot, throttle: Throttle) -> str:
         message += f" and leaves {format_count(idle, 'slot')} idle"
     if throttle.wait:
         message += f". The oldest has waited {format_duration(throttle.wait)}"
-    if holders := _describe_holders(snapshot, limit):
+    if holders := _describe_holders(throttle):
         message += f". The limit is {holders}"
     if limit.is_overridden:
         message += f". The limit was set {format_author(snapshot.set_by.get(limit.id))}"
+        message += ". Reset it only if it is no longer needed"
     return message
 
 
-def _describe_holders(snapshot: Snapshot, limit: Limit) -> str | None:
+def _describe_holders(throttle: Throttle) -> str | None:
     """Say for how long a full limit has started no job, unless that is a short time. Its jobs may hang."""
-    age = min((snapshot.now - job.started_at for job in limit.running_jobs), default=0)
-    if limit.is_full and age >= MIN_DELAY:
-        return f"filled by jobs that have run for at least {format_duration(age)}"
-    return None
+    if throttle.held_seconds < MIN_DELAY:
+        return None
+    return f"filled by jobs that have run for at least {format_duration(throttle.held_seconds)}"
 
 
 def _get_hint(throttle: Throttle) -> str:
-    command = build_command("set-limit", **throttle.target._asdict())
-    if throttle.limit.is_overridden:
-        return f"{command} --reset"
-    if throttle.limit.percent:
-        return "add slots or raise the percentage"
-    option = "--to" if throttle.limit.is_full else "--rate"
-    return f"raise the limit, in your code or with set-limit {option}"
+    limit = throttle.limit
+    if limit.is_overridden:
+        return f"{build_command('set-limit', **throttle.target._asdict())} --reset"
+    if throttle.is_stuck:  # A higher limit would let more jobs hang.
+        return build_command("jobs list", queue=limit.id.queue, state="running")
+    if limit.percent and limit.is_full:
+        # Adding slots raises a percent limit too, but most of them would stay idle.
+        return "raise the percentage" if any(throttle.idle_slots.values()) else "add slots"
+    option = "--to" if limit.is_full else "--rate"
+    return f"wait, or raise the limit if what it protects can take more: in your code, or with set-limit {option}"
 
 
 def describe_expected_throttles(snapshot: Snapshot) -> str | None:
@@ -218,6 +250,6 @@ def describe_expected_throttles(snapshot: Snapshot) -> str | None:
         return None
     names = []
     for throttle in throttles:
-        details = format_rule(throttle.limit), _describe_holders(snapshot, throttle.limit)
+        details = format_rule(throttle.limit), _describe_holders(throttle)
         names.append(f"{throttle.limit.name} ({', '.join(filter(None, details))})")
     return f"Limits hold {format_count(sum(throttle.jobs for throttle in throttles))}: {format_names(names)}."

@@ -153,6 +153,7 @@ def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker
         "retried": 1,
         "backoff": 0,
         "merged": 0,
+        "expired": 0,
         "yielded": 0,
     }
     assert task["failure_rate"] == 0.25

@@ -60,7 +60,7 @@ class Fleet:
             self.workers.append(self.workers.pop(0))  # Each in turn is the first to fetch.
             for slot in range(3):
                 for worker in self.workers:
-                    if slot not in worker.busy_slots:
+                    if slot not in worker.busy_slots and not worker.context.table.worker.stopping:
                         self._running_on = worker.name
                         worker.step(slot)
             self.clock.advance(1)
@@ -109,9 +109,51 @@ def test_lost_workers_are_named_and_not_the_largest_tenant(fleet, ending):
         f"Slots are down from 9 to 3 for the last 50 s, because workers {names} no longer take jobs"
         in first
     )
-    assert "Arrivals and run times are as usual -> start those workers again" in first
+    assert f"Arrivals and run times are as usual -> start workers {names} again" in first
     assert "acme" not in first
     assert [other.partition(":")[0] for other in others] in ([], ["dead worker"])
+
+
+def test_workers_that_are_still_stopping_are_not_to_be_started(fleet):
+    fleet.get_run_time = lambda _, task, tenant: 3600 if tenant == "echo" else 1
+    stopping = sorted(fleet.workers[:2], key=lambda worker: worker.name)
+    for worker in stopping:
+        fleet.sync.delay("echo")
+        assert worker.step(2)
+        worker.context.table.worker.stopping = True
+    fleet.run(50)
+    finding = fleet.look()[0]
+    names = ", ".join(worker.name for worker in stopping)
+    assert (
+        f"because workers {names} are stopping, with 2 jobs of task sync still running" in finding
+    )
+    assert "-> wait, or add workers under other names" in finding
+
+
+@pytest.mark.parametrize("overlaps", [True, False])
+def test_workers_that_were_replaced_by_too_few_are_not_to_be_started(fleet, overlaps):
+    old = list(fleet.workers)
+    if overlaps:
+        new = fleet.start_worker()
+        fleet.run(5)
+    for worker in old:
+        fleet.workers.remove(worker)
+        worker.stop()
+    if not overlaps:
+        fleet.clock.advance(1)
+        new = fleet.start_worker()
+    fleet.run(50)
+    [finding] = fleet.look()
+    assert f"Only worker {new.name} has been added" in finding
+    assert finding.endswith("until there are 9 slots again")
+
+
+def test_workers_that_run_but_have_left_the_queues_are_not_to_be_started(fleet):
+    for worker in fleet.workers[:2]:
+        for queue in ("jobs", "mail"):
+            worker.control("cancel_consumer", queue=queue)
+    fleet.run(50)
+    assert "-> check the queues and the consumer priority of workers" in fleet.look()[0]
 
 
 def test_a_slow_database_is_no_reason_for_more_workers(fleet):

@@ -395,7 +395,7 @@ def test_a_wait_for_a_task_limit_counts_for_the_tenant_but_asks_for_no_slot(make
     ("limit", "tenants", "seconds", "expected"),
     [
         (TaskLimit("api", HOURLY), "acme acme bolt bolt", 20, "api: 3 jobs of 2 tenants"),
-        (TaskLimit("api", HOURLY), "acme acme", 20, "api: 1 job of 1 tenant"),
+        pytest.param(TaskLimit("api", HOURLY), "acme acme", 20, None, id="nobody else waits"),
         (TaskLimit("api[eu]", LimitRule(2)), "acme acme bolt", 20, "api[eu]: 1 job of 1 tenant"),
         pytest.param(TaskLimit("api", LimitRule(2)), "acme acme bolt", 1, None, id="a short wait"),
         pytest.param(TaskLimit("api[acme]", HOURLY), "acme acme", 20, None, id="its own limit"),
@@ -414,3 +414,36 @@ def test_the_tenant_that_uses_up_a_shared_limit_is_named(
     findings = check_throttles(throttle(make_fleet(), limit, tenants, seconds))
     messages = [each.message.partition(" waiting")[0] for each in findings]
     assert messages == ([f"acme uses up the limit {expected}"] if expected else [])
+
+
+@pytest.mark.parametrize(
+    ("tenants", "is_reported"), [("acme acme acme", False), ("acme acme acme bolt", True)]
+)
+def test_a_long_backlog_at_a_rate_is_reported_only_if_it_delays_another_tenant(
+    make_fleet, tenants, is_reported
+):
+    findings = list(check_throttles(throttle(make_fleet(), TaskLimit("api", HOURLY), tenants, 100)))
+    assert len(findings) == is_reported
+
+
+def test_a_tenant_that_has_only_just_begun_to_wait_is_not_harmed_yet(fleet):
+    limit = TaskLimit("api", LimitRule(1))
+    throttle(fleet, limit, "acme acme")
+    fleet.enqueue("bolt")
+    fleet.worker.acquire(fleet.worker.fetch(1), limit)
+    assert list(check_throttles(collect_snapshot(fleet.app, fleet.store))) == []
+
+
+def test_a_limit_that_hanging_jobs_fill_is_not_to_be_raised(fleet, fake_worker):
+    fleet.worker = fake_worker(lease=7200)
+    [finding] = check_throttles(throttle(fleet, TaskLimit("api", LimitRule(1)), "acme acme", 3600))
+    assert "filled by jobs that have run for at least 60 min" in finding.message
+    assert finding.hint == "celery strategies jobs list --state running"
+
+
+def test_no_slots_are_to_be_added_for_a_queue_that_its_limit_holds(fleet, store):
+    store.set_queue_options("jobs", replace(TENANTS, queue_limit=LimitRule(2)))
+    fleet.run("a\rb", 2)
+    fleet.enqueue("bolt")
+    [crowding] = fleet.find()
+    assert crowding.hint.startswith("wait, or raise the limit of queue jobs")

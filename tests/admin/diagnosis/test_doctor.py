@@ -145,7 +145,21 @@ def test_missing_acl_permissions_are_reported(doctor, redis, app):
 
 def test_a_full_redis_is_reported(doctor, app, start_redis):
     app.conf.broker_url = start_redis("--maxmemory", "1").url
-    assert doctor() == {"memory": "Redis is out of memory and refuses new jobs"}
+    assert doctor() == {
+        "memory": "Redis is out of memory and refuses new jobs (0 MB), and little of that is waiting jobs"
+    }
+
+
+def test_a_redis_that_results_have_filled_needs_no_more_workers(app, start_redis, command):
+    server = start_redis()
+    app.conf.broker_url = server.url
+    server.client.mset({f"celery-task-meta-{number}": "x" * 50_000 for number in range(100)})
+    server.client.config_set("maxmemory", 4_000_000)
+    message, hint, *rest = command("status").splitlines()
+    assert message.startswith("ERROR memory: Redis is out of memory and refuses new jobs (4 MB)")
+    assert "result_expires" in hint
+    assert "workers" not in hint
+    assert not [line for line in rest if "memory" in line]
 
 
 def test_the_permission_check_leaves_no_keys_in_a_full_redis(doctor, app, start_redis):
@@ -175,8 +189,9 @@ def test_the_largest_backlog_of_a_full_redis_is_named(
     worker.drain()
     assert not [each for each in run_checks(app) if each.check == "memory"]
     server.client.config_set("maxmemory", 1)
-    [finding] = [each for each in run_checks(app) if "largest backlog" in each.message]
-    assert finding.message.endswith(backlog)
+    [finding] = [each for each in run_checks(app) if each.check == "memory"]
+    assert finding.is_error
+    assert f"its largest backlog is {backlog}. Raise maxmemory if you can" in finding.message
     assert finding.hint == f"celery strategies jobs cancel {options}"
 
 

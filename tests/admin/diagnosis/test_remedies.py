@@ -134,6 +134,15 @@ def test_a_worker_for_a_queue_without_one(make_worker, send, log, remedy):
     assert log.read() == ["a"]
 
 
+def test_a_queue_whose_only_worker_is_stopping(app, send, fake_worker, remedy):
+    send("a")
+    fake_worker("old", stopping=True)
+    [finding] = run_checks(app)
+    assert finding.message == "no worker consumes jobs, because worker old is stopping"
+    with remedy("wait, or add workers under other names"):
+        fake_worker("new")
+
+
 def test_a_rollback_for_a_dead_worker(clock, redis, fake_worker, send, command, remedy):
     send("a")
     fake_worker().fetch()
@@ -176,24 +185,28 @@ def test_each_way_out_of_starvation(
 
 
 @pytest.mark.parametrize(
-    ("limit", "hint", "raised", "slots"),
+    ("limit", "busy_slots", "hint", "raised", "slots"),
     [
-        (1, "raise the limit", "2", 4),
-        ("25%", "raise the percentage", "50%", 4),
-        ("25%", "add slots", "25%", 8),
+        (1, 0, "raise the limit", "2", 4),
+        ("25%", 0, "raise the percentage", "50%", 4),
+        ("25%", 3, "add slots", "25%", 8),
     ],
 )
 def test_more_room_for_a_queue_at_its_limit(
-    app, store, command, fake_worker, remedy, limit, hint, raised, slots
+    app, store, send, command, fake_worker, remedy, limit, busy_slots, hint, raised, slots
 ):
     rule = parse_limit_rule("limit", {"to": limit})
     store.set_queue_options("jobs", QueueOptions(queue_limit=rule))
     for _ in range(2):
         app.send_task("work", sent_at=time.time() - 3600)
     assert [bool(fake_worker().fetch(slot)) for slot in range(2)] == [True, False]
-    with remedy(hint):
+    send("other " * busy_slots, "mail")
+    for slot in range(busy_slots):
+        assert fake_worker(queues="jobs mail").fetch(3 - slot)
+    with remedy(hint) as whole_hint:
+        assert ("slots" in whole_hint) == bool(busy_slots)
         command(f"set-limit --queue jobs --to {raised}")
-        assert fake_worker(slots=slots).fetch(1)
+        assert fake_worker(queues="jobs mail", slots=slots).fetch(4 if busy_slots else 1)
 
 
 def test_the_command_for_failed_jobs_shows_their_error(make_worker, redis, command, remedy):

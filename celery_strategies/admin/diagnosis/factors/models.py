@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Literal, NamedTuple
 
@@ -58,6 +58,10 @@ class Backlog:
     slots: SlotHistory
     #: For each resolution of the statistics, finest first, the intervals of each queue.
     histories: Sequence[Mapping[str, Sequence[UsageByTenant]]]
+    #: The jobs that each stopping worker still runs, by the worker's name.
+    stopping: Mapping[str, Sequence[Run]] = field(default_factory=dict)
+    #: The names of the workers that are running, but do not consume these queues.
+    other_workers: Collection[str] = ()
 
     @property
     def more_slots_hint(self) -> str:

@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
+
 from celery_strategies.admin.diagnosis.factors.models import Backlog, Change, NoChange
 from celery_strategies.admin.diagnosis.factors.periods import (
     MAX_USUAL_SECONDS,
     MIN_USUAL_SECONDS,
     Periods,
 )
-from celery_strategies.admin.formatting import format_duration, format_subjects
+from celery_strategies.admin.formatting import (
+    format_count,
+    format_duration,
+    format_subjects,
+    format_task,
+)
 
 #: The slots have moved if at most this part of them is left.
 MAX_REMAINDER = 0.8
 #: A loss is recent if it was within this many seconds before the backlog, or later.
 RECENT_SECONDS = 60
+STOPPING_HINT = (
+    "wait, or add workers under other names. Killing a stopping worker would interrupt its jobs"
+)
 
 
 def compare_slots(backlog: Backlog, periods: Periods, other_ratio: float) -> Change | NoChange:
@@ -50,15 +61,47 @@ def compare_slots(backlog: Backlog, periods: Periods, other_ratio: float) -> Cha
 
 
 def _describe_loss(backlog: Backlog, usual: int) -> Change:
+    """Say which workers no longer take jobs. Advise to start only those that have exited and were not replaced."""
     current = backlog.slots.current
-    time, gone = backlog.slots.find_loss(usual)
-    age = format_duration(backlog.now - time, decimals=0)
+    loss = backlog.slots.find_loss(usual)
+    stopping = [name for name in loss.gone if name in backlog.stopping]
+    left = [name for name in loss.gone if name not in stopping]
+    exited = [name for name in left if name not in backlog.other_workers]
+
+    causes = []
+    if stopping:
+        causes.append(_describe_stopping(backlog, stopping))
+    if left:
+        verb = "takes" if len(left) == 1 else "take"
+        causes.append(f"{format_subjects('worker', left)} no longer {verb} jobs")
+    age = format_duration(backlog.now - loss.time, decimals=0)
     message = f"Slots are down from {usual:,} to {current:,} for the last {age}"
-    hint = "restore the workers' concurrency"
-    if len(gone) == 1:
-        message += f", because {format_subjects('worker', gone)} no longer takes jobs"
-        hint = "start that worker again, or add another"
-    elif gone:
-        message += f", because {format_subjects('worker', gone)} no longer take jobs"
-        hint = "start those workers again, or add others"
-    return Change("slots", usual / current, message, hint, workers=gone)
+    if causes:
+        message += f", because {', and '.join(causes)}"
+
+    if left and loss.new:
+        verb = "has" if len(loss.new) == 1 else "have"
+        message += f". Only {format_subjects('worker', loss.new)} {verb} been added"
+        hint = f"add workers, or raise their --concurrency, until there are {usual:,} slots again"
+    elif exited:
+        others = "another" if len(exited) == 1 else "others"
+        hint = f"start {format_subjects('worker', exited)} again, or add {others}"
+    elif left:
+        hint = f"check the queues and the consumer priority of {format_subjects('worker', left)}, which did not exit"
+    elif stopping:
+        hint = STOPPING_HINT
+    else:
+        hint = "restore the workers' concurrency"
+    return Change("slots", usual / current, message, hint, workers=loss.gone)
+
+
+def _describe_stopping(backlog: Backlog, names: Sequence[str]) -> str:
+    """Return a clause such as ``worker app1 is stopping, with 1 job of task export still running``."""
+    text = f"{format_subjects('worker', names)} {'is' if len(names) == 1 else 'are'} stopping"
+    runs = [run for name in names for run in backlog.stopping[name]]
+    if not runs:
+        return text
+    tasks = [format_task(task) for task, _ in Counter(run.task for run in runs).most_common()]
+    return (
+        f"{text}, with {format_count(len(runs))} of {format_subjects('task', tasks)} still running"
+    )
