@@ -8,7 +8,13 @@ from typing import Any
 import click
 
 from celery_strategies.admin import Change, Client
-from celery_strategies.admin.formatting import build_command, format_count, format_duration
+from celery_strategies.admin.formatting import (
+    MAX_LISTED_NAMES,
+    build_command,
+    format_count,
+    format_duration,
+    format_names,
+)
 from celery_strategies.admin.migration.removal import RemovalResult
 from celery_strategies.admin.migration.rollback import RollbackResult
 from celery_strategies.admin.targets import expand_wildcard
@@ -133,12 +139,23 @@ def rollback(client: Client, queue: str | None = None) -> None:
         )
 
 
+def _describe_moved_jobs(result: RollbackResult) -> Iterator[str]:
+    """Yield a line for each queue. If many queues had nothing to move, those share one line."""
+    idle = [name for name, count in result.moved.items() if not count and name not in result.failed]
+    if len(idle) <= MAX_LISTED_NAMES:
+        idle = []
+    for name, count in result.moved.items():
+        if name not in idle:
+            exception = " that have not failed" if name in result.failed else ""
+            yield f"{format_count(count)} moved. Stock workers can now see all jobs of {name}{exception}"
+    if idle:
+        queues = f"{format_count(len(idle), 'queue')}: {format_names(idle)}"
+        yield f"No job needed moving in {queues}. Stock workers can now see all of their jobs"
+
+
 def _describe_rollback(result: RollbackResult) -> Iterator[str]:
     """Yield a line for each thing that a rollback has done or left."""
-    for name, count in result.moved.items():
-        yield f"{format_count(count)} moved. Stock workers can now see all jobs of {name}" + (
-            " that have not failed" if name in result.failed else ""
-        )
+    yield from _describe_moved_jobs(result)
     if result.lost:
         yield f"{format_count(result.lost)} of dead workers failed: a job that was acknowledged early cannot run again"
     if result.reported:

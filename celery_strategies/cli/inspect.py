@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from itertools import islice
 
 import click
@@ -18,6 +19,7 @@ from celery_strategies.admin.formatting import (
     format_count,
     format_fraction,
     format_limit_notes,
+    format_names,
     format_pause,
     format_task,
     format_throughput,
@@ -33,6 +35,8 @@ from celery_strategies.errors import truncate_line
 
 #: How many tasks ``status`` lists, apart from paused ones.
 MAX_STATUS_TASKS = 10
+#: If there are more queues than this, ``status`` does not give the idle ones a row each.
+MAX_STATUS_QUEUES = 10
 ACTIVITY_HEADERS = ("throughput", "failure rate", "retry rate")
 
 
@@ -45,7 +49,7 @@ def status(client: Client, watch: bool, as_json: bool) -> None:
 
     Wait is the age of the oldest waiting job, also if it waits for a limit. Throughput, attempts, rates, run
     times and expired jobs cover the last five minutes. "-" means unknown, or that there is nothing to compute the
-    figure from.
+    figure from. Of over ten queues, the idle ones are summed up in a line. --json has all of them.
     """
     checker = Checker(client.app)
     while True:
@@ -93,7 +97,10 @@ def _print_partitions(snapshot: Snapshot) -> None:
 
 
 def _print_queues(snapshot: Snapshot) -> None:
-    """Print the jobs of each queue, and what its workers do."""
+    """Print the jobs of each queue, and what its workers do. Among many queues, the idle ones share a line."""
+    queues = list(snapshot.queues.values())
+    idle = [queue for queue in queues if len(queues) > MAX_STATUS_QUEUES and _is_idle(queue)]
+    idle_names = [queue.name for queue in idle]
     rows: list[tuple[Cell, ...]] = [
         (
             queue.name,
@@ -103,10 +110,23 @@ def _print_queues(snapshot: Snapshot) -> None:
             *_format_activity(queue.activity),
             _format_notes(queue),
         )
-        for queue in snapshot.queues.values()
+        for queue in queues
+        if queue.name not in idle_names
     ]
     states = (state.value for state in COUNTED_STATES)
-    print_table(("queue", *states, "wait", "consumers", *ACTIVITY_HEADERS, ""), rows)
+    if rows or not idle:
+        print_table(("queue", *states, "wait", "consumers", *ACTIVITY_HEADERS, ""), rows)
+    if idle:
+        line = f"{format_count(len(idle), 'idle queue')}: {format_names(idle_names)}."
+        if unserved := [queue.name for queue in idle if not queue.consumers]:
+            line += f" Without a consumer: {format_names(unserved)}."
+        print_line(line)
+
+
+def _is_idle(queue: Queue) -> bool:
+    """Return whether a queue's row would say nothing but the number of its consumers."""
+    has_jobs = any(queue.counts[state] for state in COUNTED_STATES)
+    return not (has_jobs or queue.activity.throughput or _format_notes(queue))
 
 
 def _format_activity(activity: Activity) -> tuple[Cell, ...]:
@@ -148,7 +168,7 @@ def _print_workers(snapshot: Snapshot) -> None:
             worker.pool,
             worker.strategy,
             worker.release,
-            ",".join(worker.queues),
+            _format_queues(worker.queues),
         )
         rows.append((*row, snapshot.get_partition_name(worker)) if snapshot.partitions else row)
     headers = (
@@ -164,6 +184,11 @@ def _print_workers(snapshot: Snapshot) -> None:
         "queues",
     )
     print_table((*headers, "partition") if snapshot.partitions else headers, rows)
+
+
+def _format_queues(names: Sequence[str]) -> str:
+    """List a worker's queues as ``-Q`` does, or only the first few of many."""
+    return format_names(names) if len(names) > MAX_STATUS_QUEUES else ",".join(names)
 
 
 def _format_notes(queue: Queue) -> str:

@@ -115,6 +115,19 @@ class Charts:
         throughput = _get_rate(task, "attempts", self.whole) if self.steps else None
         return Activity(stats, stats, throughput)
 
+    @cached_property
+    def last_minute(self) -> UsageByTenant:
+        """The usage in about the last minute, whatever the range. The leading figures show the present."""
+        intervals = (interval for queue in self._queues for interval in queue.intervals)
+        return UsageByTenant.add_up(each for each in intervals if each.end > self._now - 60)
+
+    def get_present_activity(self) -> Activity:
+        """Return how the jobs of all tasks have ended in about the last minute."""
+        stats = _get_stats(None, self.last_minute)
+        is_measured = any(queue.activity.recent for queue in self._queues)
+        throughput = _get_rate(None, "attempts", self.last_minute) if is_measured else None
+        return Activity(stats, stats, throughput)
+
     def get_last_interval(self, task: str) -> UsageByTenant | None:
         """Return the last interval of the range in which an attempt of a task has ended, if any."""
         ran = (step for step in reversed(self._intervals) if step.tasks.get(task, Stats()).attempts)

@@ -29,7 +29,8 @@ DEFINITIONS = {
     "backlog": "The waiting, throttled and paused jobs.",
     "wait": "The age of the oldest waiting job, from its publication, ETA or yield. It may wait for a slot or "
     "for a limit. Paused jobs do not count. >= marks a lower bound.",
-    "throughput": "The attempts that end in a minute, over the chosen period or else the last five minutes.",
+    "throughput": "The attempts that end in a minute. The leading figures cover the last minute. Others cover the "
+    "chosen period, or else the last five minutes.",
     "failure rate": "Failed jobs as a share of those that succeeded or failed, in the same time.",
     "retry rate": "Attempts that ended with a retry, as a share of all attempts in the same time.",
     "attempts": "Runs that have ended with any outcome, over the chosen period or else the last five minutes.",
@@ -47,8 +48,8 @@ DEFINITIONS = {
     "share": "The tenant's part of all slot time in the range.",
     "starts": "Attempts that have started in the range.",
     "failures": "Jobs that have failed in the range, after their last attempt.",
-    "wait p50": "Half of the attempts in the range started within this time, from their publication or their ETA.",
-    "wait p95": "95 % of the attempts in the range started within this time.",
+    "wait p50": "Half of the attempts started within this time of their publication or their ETA.",
+    "wait p95": "95 % of the attempts started within this time.",
     "concurrency": "The largest number of jobs that may run at once.",
     "rate": "How often a job may start.",
     "age": "The time since the job was published, started, yielded or ended, whichever came last.",

@@ -185,7 +185,6 @@ def test_a_job_that_is_not_terminated_is_an_error(
         "1 job cancelled",
         f"1 running job not terminated: {reason}",
         f"1 running job will {RUNS_ON}",
-        MAY_GO_ON,
     ]
     assert (queues.get_job("a").is_revoked, broadcast.called) == (True, is_tried)
 

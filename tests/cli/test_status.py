@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 
 import pytest
 
-from celery_strategies.broker.models import QueueOptions, TaskLimit, WorkerInfo
+from celery_strategies.broker.models import QueueOptions, QueueSpec, TaskLimit, WorkerInfo
 from celery_strategies.settings import LimitRule
 
 
@@ -94,3 +95,32 @@ def test_a_pause_moves_waiting_and_throttled_jobs_to_paused(
     assert get_counts() == [2, 0, 2]
     command("pause --queue jobs")
     assert get_counts() == [0, 0, 4]
+
+
+def test_the_idle_ones_of_many_queues_share_a_line(command, send, store, fake_worker):
+    names = [f"q{number:02}" for number in range(40)]
+    for name in names:
+        store.set_queue_options(name, QueueOptions(tenant_header="fair_key"))
+    fake_worker(queues=" ".join(["jobs", *names[:-1]]))
+    send("a", "q07")
+    output = command("status")
+    assert re.findall(r"(?m)^q\d+", output) == ["q07"]
+    assert "40 idle queues: jobs, q00, q01 and 37 more. Without a consumer: q39.\n" in output
+    assert output.endswith("jobs, q00, q01 and 37 more\n")
+    assert len(json.loads(command("status --json"))["queues"]) == 41
+
+
+def test_the_idle_ones_of_a_few_queues_keep_their_rows(command, fake_worker):
+    fake_worker(queues="jobs a b c d")
+    assert re.findall(r"(?m)^[a-d] ", command("status")) == ["a ", "b ", "c ", "d "]
+
+
+def test_a_rollback_sums_up_the_queues_that_have_nothing_to_move(command, send, store):
+    for number in range(40):
+        store.set_queue_options(f"q{number:02}", QueueOptions(tenant_header="fair_key"))
+    send("a", "q07", tenant="acme")
+    store.classify("test", QueueSpec("q07"))
+    assert command("rollback").splitlines() == [
+        "1 job moved. Stock workers can now see all jobs of q07",
+        "No job needed moving in 40 queues: jobs, q00, q01 and 37 more. Stock workers can now see all of their jobs",
+    ]

@@ -160,7 +160,7 @@ INCIDENTS = {
         too_few_slots, "backlog", "no statistics", "if the run times are normal, add workers", True
     ),
     "long jobs": Incident(
-        long_jobs, "backlog", "shop.export have held 6 of 6 slots", "--state running", True
+        long_jobs, "backlog", "shop.export have held all 6 slots", "--state running", True
     ),
     "too few slots for the plans": Incident(
         too_few_slots_for_the_plans, "backlog", "no statistics", "add workers", True
@@ -336,7 +336,9 @@ def test_long_jobs_are_blamed_although_the_backlog_was_throttled(shop, command):
     shop.run(3)
     shop.operator.delete(JobSelector(queue="mail"))
     shop.worker.run_for(shop.clock, 15)
-    assert re.match("WARN  backlog: .* shop.export have held 6 of 6 slots", command("status"))
+    assert re.match(
+        "WARN  backlog: Jobs of task shop.export have held all 6 slots", command("status")
+    )
 
 
 def test_long_jobs_are_not_blamed_for_the_jobs_that_a_rate_would_hold_anyway(shop, command):
@@ -347,7 +349,7 @@ def test_long_jobs_are_not_blamed_for_the_jobs_that_a_rate_would_hold_anyway(sho
     shop.run(3)
     shop.operator.delete(JobSelector(queue="mail"))
     shop.worker.run_for(shop.clock, 15)
-    assert re.search("backlog: 1 job waits in queue jobs", command("status"))
+    assert re.search(r"backlog: .*\. 1 job waits in queue jobs", command("status"))
 
 
 def test_no_tenant_is_blamed_for_a_rate_that_many_share_evenly(shop, command):
@@ -368,7 +370,7 @@ def test_long_jobs_are_named_before_a_tenant_whose_jobs_pile_up_behind_them(shop
     shop.run(2)
     shop.publish(shop.sync, 200, "hill")
     shop.run(20)
-    assert re.match(r"WARN  backlog: [^.]*\. Jobs of task shop.export have held", command("status"))
+    assert re.match("WARN  backlog: Jobs of task shop.export have held", command("status"))
 
 
 def test_a_dry_run_counts_a_queues_throttled_jobs_without_reading_them(shop, monkeypatch):

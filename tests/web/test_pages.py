@@ -72,9 +72,9 @@ def test_tasks_show_throughput_failure_rate_and_run_time(client, send, make_work
     worker.drain()
     wait_until(lambda: "Failure rate 50.0 %" in client.read(), "both jobs are counted")
     rows = client.read_rows("tasks?sort=-failure rate")
-    assert re.match(r"fail 1 [\d.]+/m 100.0 % 0.0 % [\d.]+ m?s [\d.]+ m?s ", rows[0])
-    assert re.match(r"work 1 [\d.]+/m 0.0 % ", rows[1])
-    assert re.match(r"add 0 0/m - - - - ", rows[2])
+    assert re.match(r"fail 1 0 [\d.]+/m 100.0 % 0.0 % [\d.]+ m?s [\d.]+ m?s ", rows[0])
+    assert re.match(r"work 1 0 [\d.]+/m 0.0 % ", rows[1])
+    assert re.match(r"add 0 0 0/m - - - - ", rows[2])
     assert re.search("Failure rate 100.0 % .* By queue .* jobs ", client.read("task?name=fail"))
     assert sorted(get_names(client.read_rows("queue?name=jobs"))) == ["fail", "work"]
 

@@ -92,9 +92,11 @@ def test_a_tenant_that_has_just_taken_the_slots_is_in_the_chart(client, report):
     assert read_chart(client)["new"][-1] == pytest.approx(2)
 
 
-@pytest.mark.parametrize(("period", "failure_rate"), [("10 min", 0), ("2 h", 50), ("24 h", 50)])
+@pytest.mark.parametrize(
+    ("period", "has_failures"), [("10 min", False), ("2 h", True), ("24 h", True)]
+)
 def test_the_figures_beside_a_chart_agree_with_it(
-    clock, client, send, make_worker, period, failure_rate
+    clock, client, send, make_worker, period, has_failures
 ):
     worker = make_worker(slots=2, strategies_fair_share=True)
     send("a b c", "jobs", "fail", tenant="acme")
@@ -103,14 +105,37 @@ def test_the_figures_beside_a_chart_agree_with_it(
     send("long", "jobs", "work", 1, tenant="acme")
     worker.run_for(clock, 120, interval=60)
     charts = re.findall("data-chart='(.*?)'", client.get(f"?period={period}").text)
-    slots, _, throughput, _ = (json.loads(each)["lines"][0] for each in charts)
+    slots = json.loads(charts[0])["lines"][0]
     of_queue = re.findall("data-chart='(.*?)'", client.get(f"queue?name=jobs&period={period}").text)
     waits = json.loads(of_queue[-1])["lines"][0]
     text, times = client.read(f"?period={period}"), json.loads(charts[0])["times"]
-    assert f"Throughput {throughput['overall']} in {period} Failure rate {failure_rate}.0 %" in text
+    of_task = client.read(f"task?name=work&period={period}")
+    charts_of_task = re.findall(
+        "data-chart='(.*?)'", client.get(f"task?name=work&period={period}").text
+    )
+    ended = json.loads(charts_of_task[0])["lines"][0]
+    assert f"Throughput {ended['overall']} in {period} Failure rate 0.0 %" in of_task
+    failed = json.loads(charts[2])["lines"][2]
+    assert (failed["label"], failed["overall"] != "0/m") == ("failed", has_failures)
     assert f"acme {slots['overall']} {waits['overall']} 1 " in text
     area = sum((times[i + 1] - times[i]) * slots["values"][i] for i in range(0, len(times), 2))
     assert area / (times[-1] - times[0]) == pytest.approx(float(slots["overall"]), abs=0.01)
+
+
+@pytest.mark.parametrize("page", ["", "?period=24 h", "queue?name=jobs"])
+def test_the_leading_figures_show_the_last_minute(clock, client, send, make_worker, page):
+    worker = make_worker(strategies_fair_share=True)
+    worker.run_for(clock, 120, interval=30)
+    send("a b c", "jobs", "fail", tenant="acme", sent_at=clock.time() - 2)
+    send("hangs", "jobs", "work", 1, tenant="acme", sent_at=clock.time() - 2)
+    worker.run_for(clock, 10, interval=10)
+    text = client.read(page)
+    assert re.search(r"Wait p95 2\.0 s in the last minute", text)
+    assert re.search(r"Throughput [23]\.\d/m in the last minute Failure rate 100.0 %", text)
+    worker.run_for(clock, 120, interval=30)
+    text = client.read(page)
+    assert "Wait p50 - Wait p95 - in the last minute" in text
+    assert "Throughput 0/m in the last minute Failure rate -" in text
 
 
 def test_a_tenant_is_listed_once_for_all_its_queues(

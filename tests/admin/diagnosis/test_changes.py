@@ -161,7 +161,8 @@ def test_a_slow_database_is_no_reason_for_more_workers(fleet):
     fleet.run(30)
     [finding] = fleet.look()
     assert re.search(
-        r"Jobs are slower: they have run for [5-8]\.\d s .* up from 1\.0 s\. Arrivals and slots are as usual",
+        r"^backlog: Jobs are slower\. They have run for [5-8]\.\d s .* up from 1\.0 s\. "
+        r"\d+ jobs wait in .* Arrivals and slots are as usual",
         finding,
     )
     assert "-> check what these jobs share" in finding
@@ -171,7 +172,7 @@ def test_a_slow_database_is_no_reason_for_more_workers(fleet):
     ("slow", "expected"),
     [
         ("sync", "Jobs of task sync are slower"),
-        ("bolt", "Most of the extra time is in jobs of tenant bolt"),
+        ("bolt", "slower, mostly those of tenant bolt. "),
     ],
 )
 def test_a_slow_task_or_tenant_is_named(fleet, slow, expected):
@@ -192,7 +193,7 @@ def test_workers_that_hang_are_named_before_and_after_jobs_begin_to_wait(fleet):
     hanging.append(next(worker.name for worker in fleet.workers if worker.name not in hanging))
     fleet.run(50)
     [finding] = fleet.look()
-    assert set(re.search(r"extra time is on workers (\S+), (\S+)\.", finding).groups()) == set(
+    assert set(re.search(r"slower, mostly on workers (\S+), (\S+)\.", finding).groups()) == set(
         hanging
     )
 
@@ -368,7 +369,17 @@ def test_more_hanging_jobs_than_are_read_are_all_counted(fleet, monkeypatch):
     monkeypatch.setattr(capacity, "MAX_READ_RUNS", 2)
     fleet.get_run_time = lambda *_: 3600
     fleet.run(20)
-    assert "have held 9 of 9 slots" in fleet.look()[0]
+    assert "have held all 9 slots" in fleet.look()[0]
+
+
+def test_a_standstill_begins_with_the_task_that_holds_the_slots(fleet):
+    fleet.get_run_time = lambda _, task, tenant: 3600 if task == "sync" else 1
+    fleet.run(130)
+    assert re.match(
+        r"backlog: Jobs of task sync have held all 9 slots for at least 2 min\. They usually take 1\.0 s\. "
+        r"\d+ jobs wait in ",
+        fleet.look()[0],
+    )
 
 
 def test_no_page_blames_a_tenant_for_holding_the_few_slots_that_are_left(fleet, app):

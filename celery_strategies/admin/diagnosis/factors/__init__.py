@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from statistics import fmean
 from typing import NamedTuple
 
 from celery_strategies.admin.diagnosis.factors.arrivals import compare_arrivals
@@ -30,6 +31,7 @@ from celery_strategies.admin.formatting import (
     build_command,
     format_count,
     format_duration,
+    format_run_time,
     format_subjects,
     format_task,
 )
@@ -74,15 +76,18 @@ def explain_backlog(backlog: Backlog) -> Explanation | None:
     if periods.usual and not (changes or long_runs or is_slow_to_start):
         return None
 
-    moved = [change.message for change in changes]
-    held = [_describe_long_runs(long_runs, backlog.slots.current)] if long_runs else []
+    # The cause comes first, because the dashboard shows the first sentence in bold.
+    sentences = [
+        *_describe_causes(backlog, periods, changes, long_runs),
+        _describe_backlog(backlog),
+    ]
     if long_runs:
         del results["slots"]  # Their number may be as usual, but the free ones are not.
     if periods.usual:
-        details = [*moved, *held, *_describe_usual(results)]
+        sentences += _describe_usual(results)
     else:
-        details = [*held, *moved, "There are no statistics from before the backlog to compare with"]
-    message = ". ".join([_describe_backlog(backlog), *details])
+        sentences.append("There are no statistics from before the backlog to compare with")
+    message = ". ".join(sentences)
 
     if changes:
         return Explanation(message, changes[0].hint, changes)
@@ -103,6 +108,27 @@ def _is_large(backlog: Backlog, periods: Periods) -> bool:
     return backlog.size * periods.since.seconds >= MIN_WAIT * ended
 
 
+def _describe_causes(
+    backlog: Backlog, periods: Periods, changes: Sequence[Change], long_runs: Sequence[Run]
+) -> list[str]:
+    """Return the sentences about the changes and the long jobs. The most telling one is first."""
+    messages = [change.message for change in changes]
+    if not long_runs:
+        return messages
+    held = _describe_long_runs(long_runs, backlog.slots.current)
+    if not (periods.usual and changes):
+        return [held, *messages]
+    largest = changes[0]
+    is_standstill = len(long_runs) >= backlog.slots.current
+    if is_standstill and largest.factor == "run times" and not (largest.workers or largest.tenants):
+        # While no job ends, the mean run time is only the age of those that hang.
+        usual = [periods.get_usual_run_times(run.task).mean for run in long_runs]
+        if known := [seconds for seconds in usual if seconds is not None]:
+            held += f". They usually take {format_run_time(fmean(known))}"
+        return [held, *messages[1:]]
+    return [*messages, held]
+
+
 def _describe_backlog(backlog: Backlog) -> str:
     queues = format_subjects("queue", backlog.queues)
     if len(backlog.queues) > MAX_LISTED_NAMES:
@@ -115,10 +141,9 @@ def _describe_backlog(backlog: Backlog) -> str:
 def _describe_long_runs(runs: Sequence[Run], slots: int) -> str:
     tasks = [format_task(task) for task, _ in Counter(run.task for run in runs).most_common()]
     age = format_duration(min(run.age for run in runs), decimals=0)
-    return (
-        f"Jobs of {format_subjects('task', tasks)} have held {len(runs):,} of "
-        f"{format_count(slots, 'slot')} for at least {age}"
-    )
+    share = "all" if len(runs) == slots > 1 else f"{len(runs):,} of"
+    held = f"{share} {format_count(slots, 'slot')}"
+    return f"Jobs of {format_subjects('task', tasks)} have held {held} for at least {age}"
 
 
 def _describe_usual(results: dict[Factor, Change | NoChange]) -> list[str]:

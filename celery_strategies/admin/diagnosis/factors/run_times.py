@@ -101,13 +101,12 @@ def _compare(backlog: Backlog, periods: Periods, period: Period) -> Change | NoC
     is_general = not (workers or tasks or tenants) and _are_most_slower(periods, period)
 
     actual, expected = format_run_times(shown.actual / shown.jobs, shown.expected / shown.jobs)
-    subject = f"Jobs of {format_subjects('task', tasks)}" if tasks else "Jobs"
-    message = f"{subject} are slower: they have run for {actual} on average {period.when}, up from {expected}"
+    message = f"Jobs of {format_subjects('task', tasks)} are slower" if tasks else "Jobs are slower"
     if workers:
-        message += f". Most of the extra time is on {format_subjects('worker', workers)}"
+        message += f", mostly on {format_subjects('worker', workers)}"
         hint = f"check the machine of {format_subjects('worker', workers)}"
     elif tenants:
-        message += f". Most of the extra time is in jobs of {format_subjects('tenant', tenants)}"
+        message += f", mostly those of {format_subjects('tenant', tenants)}"
         hint = build_command("jobs list", tenant=tenants[0], state="running")
     elif is_general:
         hint = (
@@ -115,6 +114,7 @@ def _compare(backlog: Backlog, periods: Periods, period: Period) -> Change | NoC
         )
     else:
         hint = build_command("jobs list", task=next(iter(tasks), None), state="running")
+    message += f". They have run for {actual} on average {period.when}, up from {expected}"
     return Change("run times", 1 + total.rise, message, hint, tenants, tasks, workers, is_general)
 
 
