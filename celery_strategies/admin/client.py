@@ -462,6 +462,7 @@ class Client:
         if slowest:
             jobs = [job for job in jobs if job.run_time is not None]
             jobs = sorted(jobs, key=lambda job: job.run_time or 0, reverse=True)[offset:]
+        later_steps = find_later_steps(self.app, self.store, jobs) if selector.workflow_id else ()
         return JobPage(
             jobs=add_custom_states(self.app, jobs[:limit]),
             has_more=limit is not None and len(jobs) > limit,
@@ -469,9 +470,7 @@ class Client:
             may_be_incomplete=was_classifying or search.is_classifying(),
             left_out=search.left_out,
             now=search.now,
-            later_steps=find_later_steps(self.app, self.store, jobs)
-            if selector.workflow_id
-            else (),
+            later_steps=later_steps,
         )
 
     @_connected

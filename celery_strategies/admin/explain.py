@@ -274,12 +274,13 @@ def _describe_reservation(
     worker = next((worker for worker in snapshot.workers if worker.id == tag.worker_id), None)
     if worker and not worker.is_alive:
         _, acked_early = store.get_reserved_message(tag)
-        return f"was running on {worker.name}, which is dead. " + (
-            "The job was acknowledged when it started, so it is kept as failed unless the worker returns within "
-            "strategies_lost_job_grace"
-            if acked_early
-            else "Any live worker with -P strategies requeues the job"
-        )
+        description = f"was running on {worker.name}, which is dead"
+        if acked_early:
+            return (
+                f"{description}. The job was acknowledged when it started, so it is kept as failed unless the worker "
+                "returns within strategies_lost_job_grace"
+            )
+        return f"{description}. Any live worker with -P strategies requeues the job"
     run_time = format_duration(snapshot.now - tag.fetched_at_us / 1_000_000)
     return f"has been running on {worker.name if worker else tag.worker_id} for {run_time}"
 

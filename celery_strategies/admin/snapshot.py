@@ -391,9 +391,9 @@ class Partition:
     @property
     def workers(self) -> list[RegisteredWorker]:
         """The live workers."""
-        return (
-            [worker for worker in self.snapshot.workers if worker.is_alive] if self.snapshot else []
-        )
+        if self.snapshot is None:
+            return []
+        return [worker for worker in self.snapshot.workers if worker.is_alive]
 
     @property
     def counts(self) -> JobCounts:

@@ -238,6 +238,10 @@ def _print_job(job: Job, explanation: Explanation) -> None:
     print_line(f"{job.task or 'A message'} in {job.queue} {explanation.description}")
     for reason in explanation.reasons:
         print_line(f"  {reason.step.value}: {reason.message}", indent=4)
+    progress = _describe_progress(job)
+    if not progress and job.is_custom_state_unknown:
+        progress = "unknown: could not read the result backend"
+    requeued_at = job.sent_at if job.sent_at != job.first_sent_at else None
     details = {
         "id": job.id,
         "workflow": None if job.workflow_id == job.id else job.workflow_id,
@@ -245,15 +249,12 @@ def _print_job(job: Job, explanation: Explanation) -> None:
         "tenant": job.tenant,
         "priority": job.priority,
         "attempts": job.attempts,
-        "progress": _describe_progress(job)
-        or ("unknown: could not read the result backend" if job.is_custom_state_unknown else None),
+        "progress": progress,
         "checkpoint": job.checkpoint_bytes and format_count(job.checkpoint_bytes, "byte"),
         "last error": job.last_error,
         "worker": job.worker,
         "published": job.first_sent_at and format_time(job.first_sent_at),
-        "requeued": format_time(job.sent_at)
-        if job.sent_at and job.sent_at != job.first_sent_at
-        else None,
+        "requeued": format_time(requeued_at) if requeued_at else None,
         "eta": job.eta and format_time(job.eta),
         "expires": job.expires and format_time(job.expires),
         "started": job.started_at and format_time(job.started_at),

@@ -69,9 +69,9 @@ class PartitionMap:
 
     def get_key_prefix(self, partition: str) -> str:
         """Return what precedes all keys of a partition. A configured prefix that has a hash tag is used as it is."""
-        return (
-            self.base_prefix if "{" in self.base_prefix else f"{self.base_prefix}{{{partition}}}:"
-        )
+        if "{" in self.base_prefix:
+            return self.base_prefix
+        return f"{self.base_prefix}{{{partition}}}:"
 
     def record(self, execute: Callable[..., Any]) -> None:
         """Note the mapped partitions for :meth:`read_former`. *execute* runs a command in the default partition."""

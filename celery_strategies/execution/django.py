@@ -12,7 +12,7 @@ import sys
 from collections.abc import Awaitable
 from contextlib import suppress
 from importlib import import_module
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from celery.utils.log import get_logger
 
@@ -30,12 +30,14 @@ def is_in_transaction() -> bool:
     """Return whether the calling thread has an open transaction, other than the one around a ``TestCase``."""
     if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
         return False
-    return any(
-        not all(block._from_testcase for block in database.atomic_blocks)
-        if database.in_atomic_block
-        else database.connection is not None and not database.autocommit
-        for database in sys.modules["django.db"].connections.all(initialized_only=True)
-    )
+    databases = sys.modules["django.db"].connections.all(initialized_only=True)
+    return any(map(_has_open_transaction, databases))
+
+
+def _has_open_transaction(database: Any) -> bool:
+    if database.in_atomic_block:
+        return not all(block._from_testcase for block in database.atomic_blocks)
+    return database.connection is not None and not database.autocommit
 
 
 def close_connections() -> None:

@@ -116,9 +116,9 @@ def _get_step_properties(name: str, options: Mapping[str, Any]) -> dict[str, obj
         return {}
     if options.get("task_id") in delivery.step_ids or options.get("replaced_task_nesting"):
         return inherit_workflow(delivery.envelope) | _get_first_sent_at(delivery)
-    return (
-        inherit_workflow(delivery.envelope) if _continues_workflow(delivery, name, options) else {}
-    )
+    if _continues_workflow(delivery, name, options):
+        return inherit_workflow(delivery.envelope)
+    return {}
 
 
 def _continues_workflow(delivery: TaskDelivery, name: str, options: Mapping[str, Any]) -> bool:
@@ -143,11 +143,10 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
         # Before the publish, after which another slot may run the retry under the same id.
         delivery = find_delivery(options.get("task_id")) if options.get("retries") else None
         if delivery is None:
-            inherited = (
-                lost_job_properties.get()
-                if options.get("retries")
-                else _get_step_properties(name, options)
-            )
+            if options.get("retries"):
+                inherited = lost_job_properties.get()
+            else:
+                inherited = _get_step_properties(name, options)
             if inherited is None:
                 return None
             return send_task(name, *args, **{**options, **inherited})

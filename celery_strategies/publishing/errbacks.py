@@ -65,13 +65,15 @@ def _copy_steps(
     fields: Mapping[str, Any], names: tuple[str, ...], headers: Mapping[str, object]
 ) -> dict[str, object]:
     """Apply ``copy_canvas`` to the named fields, each of which may hold a signature or several."""
-    return {
-        name: copy_canvas(value, headers)
-        if isinstance(value, Mapping)
-        else [copy_canvas(item, headers) for item in value]
-        for name in names
-        if (value := fields.get(name))
-    }
+    copies: dict[str, object] = {}
+    for name in names:
+        if not (value := fields.get(name)):
+            continue
+        if isinstance(value, Mapping):
+            copies[name] = copy_canvas(value, headers)
+        else:
+            copies[name] = [copy_canvas(item, headers) for item in value]
+    return copies
 
 
 def _copy_with_headers(signature: SignatureDict, headers: Mapping[str, object]) -> SignatureDict:

@@ -60,9 +60,10 @@ class KeysetPaginator:
                 f"checkpointed: a queryset resumes by its primary key, and {problem}. For another order, pass a "
                 "key that follows it, such as key=lambda row: (row.created, row.pk)"
             )
-        order, self._after, self._up_to = (
-            ("-pk", "pk__lt", "pk__gte") if order[0] == "-" else ("pk", "pk__gt", "pk__lte")
-        )
+        if order[0] == "-":
+            order, self._after, self._up_to = "-pk", "pk__lt", "pk__gte"
+        else:
+            order, self._after, self._up_to = "pk", "pk__gt", "pk__lte"
         self._queryset = queryset.order_by(order)
         self._batch_size = batch_size
         self.description = f"{meta.label} by {order}"

@@ -71,12 +71,11 @@ class Recoverer:
         # From then on, other workers recover the jobs.
         deadline = time.monotonic() + context.info.lease
         while time.monotonic() < deadline:
+            max_deliveries = None if context.table.worker.stopping else context.max_deliveries
             with suppress(*REDIS_ERRORS):
                 context.store.unregister(
                     context.worker_id,
-                    max_deliveries=None
-                    if context.table.worker.stopping
-                    else context.max_deliveries,
+                    max_deliveries=max_deliveries,
                     stages=context.table.get_all_stages(context.worker_id),
                 )
                 return

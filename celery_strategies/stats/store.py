@@ -100,9 +100,9 @@ def find_unsettled_queues(store: Store, queues: Sequence[str]) -> list[str]:
 
 def find_backlogs(store: Store, queues: Sequence[str]) -> set[str]:
     """Return those of some queues that have waiting, throttled or paused jobs."""
-    return (
-        {name.decode() for name in store.run_script("find_backlogs", *queues)} if queues else set()
-    )
+    if not queues:
+        return set()
+    return {name.decode() for name in store.run_script("find_backlogs", *queues)}
 
 
 def send_update(

@@ -331,8 +331,7 @@ class Worker:
     ) -> list[dict[str, object]] | None:
         """Handle a remote control command at once, such as that of ``result.revoke()``."""
         worker = self._worker
-        is_addressed = not destination or worker.name in destination
-        replies = (
-            [{worker.name: worker.control(command, **arguments or {})}] if is_addressed else []
-        )
+        replies = []
+        if not destination or worker.name in destination:
+            replies.append({worker.name: worker.control(command, **arguments or {})})
         return replies if reply else None

@@ -47,9 +47,8 @@ class Cache(Generic[T]):
             if self._thread is None or (is_due and not self._thread.is_alive()):
                 self._thread = Thread(target=self._update, name="strategies-web", daemon=True)
                 self._thread.start()
-                self._patient_until = time.monotonic() + (
-                    MAX_WAIT_SECONDS if self.is_stale else WAIT_SECONDS
-                )
+                patience = MAX_WAIT_SECONDS if self.is_stale else WAIT_SECONDS
+                self._patient_until = time.monotonic() + patience
         self._thread.join(self._patient_until - time.monotonic())
         return self._value
 

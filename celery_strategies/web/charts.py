@@ -94,11 +94,9 @@ class Charts:
         self._queues = queues
         self._now = snapshot.now
         #: The time and the backlog of the snapshot, if the range reaches until then.
-        self._latest = (
-            (snapshot.now, sum(queue.counts.backlog for queue in queues))
-            if self.end >= now
-            else None
-        )
+        self._latest: tuple[float, int] | None = None
+        if self.end >= now:
+            self._latest = snapshot.now, sum(queue.counts.backlog for queue in queues)
         #: Whether a queue has a backlog, but no worker that would record it.
         self.is_backlog_stale = any(
             queue.counts.backlog and not queue.consumers for queue in queues

@@ -138,11 +138,9 @@ class ControlStore:
             answers.append(override.describe(store))
 
         reply = self._change(override.target, "limit", apply)
-        return (
-            {**ok(answers[0]), **_check_names(app, override.target, is_limit=True)}
-            if "ok" in reply
-            else reply
-        )
+        if "ok" not in reply:
+            return reply
+        return {**ok(answers[0]), **_check_names(app, override.target, is_limit=True)}
 
     def pause(
         self, app: Celery, /, duration: object = None, **names: object
@@ -175,11 +173,8 @@ class ControlStore:
                 if store.partition is None:
                     raise
                 # A stalled server runs the command when it resumes.
-                verb = (
-                    "has not"
-                    if isinstance(error, ConnectFailed | ResponseError)
-                    else "may not have"
-                )
+                is_certain = isinstance(error, ConnectFailed | ResponseError)
+                verb = "has not" if is_certain else "may not have"
                 errors.append(
                     f"the {subject} {verb} changed in partition {store.partition}: {error}"
                 )

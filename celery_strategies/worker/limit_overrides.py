@@ -90,11 +90,10 @@ def read_limit(app: Celery, store: PartitionStore, limit_id: LimitId) -> Limit:
         declared = find_declared_rule(app, settings.limits, str(limit_id.name))
         return get_limits(store, [limit_id], now, assumed=declared)[limit_id]
     by_queue = get_queue_options(store)
-    options = (
-        by_queue.get(limit_id.queue, QueueOptions())
-        if limit_id.queue
-        else get_overall_options(by_queue)
-    )
+    if limit_id.queue:
+        options = by_queue.get(limit_id.queue, QueueOptions())
+    else:
+        options = get_overall_options(by_queue)
     if not (options.tenant_header or options.queue_limit):
         configured = build_queue_options(Queue(limit_id.queue or ""), settings)
         options = replace(

@@ -250,11 +250,9 @@ def mark_blocked(
         if options.ordered and job_list.tenant is not None:
             return job_list.tenant, None
         is_classified = job_list.is_subqueue or not options.tenant_header
-        return (
-            (job_list.tenant, job_list.priority)
-            if options.single_active and is_classified
-            else None
-        )
+        if options.single_active and is_classified:
+            return job_list.tenant, job_list.priority
+        return None
 
     if not (options.ordered or options.single_active):
         return job_lists
@@ -267,12 +265,13 @@ def mark_blocked(
         is_group = options.ordered and sequence.tenant
         heads[sequence.tenant, None if is_group else sequence.priority] = sequence.limit_id
     heads.pop(None, None)
-    return [
-        job_list
-        if job_list.throttled_by
-        else job_list._replace(blocked_by=heads.get(get_sequence(job_list)))
-        for job_list in job_lists
-    ]
+
+    def mark(job_list: JobList) -> JobList:
+        if job_list.throttled_by:
+            return job_list
+        return job_list._replace(blocked_by=heads.get(get_sequence(job_list)))
+
+    return [mark(job_list) for job_list in job_lists]
 
 
 class Collector:

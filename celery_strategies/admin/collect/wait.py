@@ -26,11 +26,10 @@ def add_waits(reader: MessageReader, queue: Queue, state: StoredQueue, now: floa
         summary = summarize_message(parse_envelope(stored.raw))
         # A job that has yielded is in a throttled subqueue only to keep its permits, or its position in a group.
         is_held = job_list.waits_for and (job_list.is_blocked or not summary.has_yielded)
-        age = (
-            _get_job_age(summary, now)
-            if job_list.waits_for
-            else _get_age(reader, job_list, summary, now)
-        )
+        if job_list.waits_for:
+            age = _get_job_age(summary, now)
+        else:
+            age = _get_age(reader, job_list, summary, now)
         has_room = not job_list.is_subqueue or queue.tenants[job_list.tenant].get_capacity(now)
         if has_room and not is_held:
             ready.add(job_list)

@@ -65,12 +65,9 @@ def check_workers(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the workers that keep restarting, and the others whose lease has expired."""
     starts = count_restarts(snapshot)
     if names := [name for name, _ in starts.most_common()]:
-        verb = "keeps" if len(names) == 1 else "keep"
-        count = (
-            format_count(starts[names[0]], "time")
-            if len(names) == 1
-            else f"up to {starts[names[0]]:,} times"
-        )
+        verb, count = "keeps", format_count(starts[names[0]], "time")
+        if len(names) > 1:
+            verb, count = "keep", f"up to {count}"
         message = f"{format_subjects('worker', names)} {verb} restarting: {count} in the last five minutes"
         yield Finding.warning(
             "restarts", message, "read the logs of the worker and of its process manager"

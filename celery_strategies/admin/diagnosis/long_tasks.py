@@ -146,11 +146,10 @@ def _check_period(
         or of_long.run_times.total <= MIN_SHARE * Stats.add_up(usage.tasks.values()).run_times.total
     ):
         return None
-    when = (
-        "in the last few minutes"
-        if usage is queue.usage
-        else f"in the hour from {format_time(usage.start)}"
-    )
+    if usage is queue.usage:
+        when = "in the last few minutes"
+    else:
+        when = f"in the hour from {format_time(usage.start)}"
     message = (
         f"at least {delayed:,} short jobs waited over {min_wait:g} s in {queue.name} {when}. "
         f"Long tasks: {_describe(long)}. Short tasks: {format_names(list(short))}"

@@ -303,7 +303,7 @@ def describe_selector(selector: JobSelector) -> dict[str, object]:
     if selector.ids:
         ids = sorted(selector.ids)
         omitted = len(ids) - MAX_AUDITED_IDS
-        conditions["ids"] = ids[:MAX_AUDITED_IDS] + (
-            [f"and {omitted:,} more"] if omitted > 0 else []
-        )
+        if omitted > 0:
+            ids[MAX_AUDITED_IDS:] = [f"and {omitted:,} more"]
+        conditions["ids"] = ids
     return conditions

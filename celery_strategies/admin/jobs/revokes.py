@@ -19,12 +19,13 @@ from celery_strategies.utils import is_number
 def mark_revoked(store: Store, jobs: Sequence[Job]) -> list[Job]:
     """Return the jobs, with ``is_revoked`` set for those that a worker will cancel as soon as it sees them."""
     times = queries.get_revoke_times(store, [job.id for job in jobs if not job.stored.record])
-    return [
-        replace(job, is_revoked=True)
-        if not job.stored.record and job.id in times and is_revoked(store, job, times[job.id])
-        else job
-        for job in jobs
-    ]
+
+    def mark(job: Job) -> Job:
+        if not job.stored.record and job.id in times and is_revoked(store, job, times[job.id]):
+            return replace(job, is_revoked=True)
+        return job
+
+    return [mark(job) for job in jobs]
 
 
 def is_revoked(store: Store, job: Job, revoked_at: float) -> bool:

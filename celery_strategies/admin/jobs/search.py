@@ -431,9 +431,8 @@ class StoreSearch:
             ]
             index.sort(
                 key=lambda subqueue: (
-                    subqueue.tenant or ""
-                    if options.ordered
-                    else "",  # A group spans all priorities.
+                    # A group spans all priorities, so groups are sorted by name first.
+                    (subqueue.tenant or "") if options.ordered else "",
                     subqueue.priority,
                     turns.get((subqueue.priority, subqueue.tenant), math.inf),
                     subqueue.tenant or "",

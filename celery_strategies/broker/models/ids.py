@@ -125,10 +125,9 @@ class LimitId(NamedTuple):
         scope, _, target = text.partition(":")
         if scope in ("task", "overall"):
             return cls(cast("LimitScope", scope), name=target)
-        parts = (
-            target.rsplit(ID_SEPARATOR, 1) if scope in ("tenant", "retry", "resume") else [target]
-        )
-        return cls(cast("LimitScope", scope), *parts)
+        if scope in ("tenant", "retry", "resume"):
+            return cls(cast("LimitScope", scope), *target.rsplit(ID_SEPARATOR, 1))
+        return cls(cast("LimitScope", scope), target)
 
 
 class SubqueueId(NamedTuple):
@@ -224,10 +223,10 @@ def parse_name(kind: str, value: object) -> str:
     """Return the name of a queue, a tenant or the like as Redis has it, or raise ValueError."""
     if kind == "tenant" and isinstance(value, str) and value:
         return normalize_tenant(str.__str__(value))
+    # A foreign producer may have used a name that this package would not publish.
+    if type(value) is str and value.isprintable() and value:
+        return value
     try:
-        # A foreign producer may have used a name that this package would not publish.
-        return (
-            value if type(value) is str and value.isprintable() and value else validate_name(value)
-        )
+        return validate_name(value)
     except ValueError as error:
         raise ValueError(f"a {kind} {error}, got {value!r}") from None

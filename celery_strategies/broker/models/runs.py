@@ -93,12 +93,10 @@ class EarlierRuns(NamedTuple):
             attempts = count_retries(envelope)
             first_sent_at = None if attempts else sent_at
             runs = []
-        # After a run, the property has the end of a back-off. That counts as a wait, like one for a limit.
-        not_before = (
-            runs[-1].started_at + runs[-1].duration
-            if runs
-            else parse_timestamp(properties.get(DUE_AT_PROPERTY))
-        )
+        not_before = parse_timestamp(properties.get(DUE_AT_PROPERTY))
+        if runs:
+            # After a run, the property has the end of a back-off. That counts as a wait, like one for a limit.
+            not_before = runs[-1].started_at + runs[-1].duration
         due_at = max(
             filter(None, (sent_at, parse_time(headers.get("eta")), not_before)), default=None
         )

@@ -13,10 +13,11 @@ def uncount_member(backend: Any, member: dict[str, Any], dry_run: bool) -> bool:
     client = backend.client
     task_id = member["task_id"]
     failures = []
-    is_list = client.type(keys[0]) == b"list"
-    for entry in (
-        client.lrange(keys[0], 0, -1) if is_list else client.zrangebyscore(keys[0], index, index)
-    ):
+    if client.type(keys[0]) == b"list":
+        entries = client.lrange(keys[0], 0, -1)
+    else:
+        entries = client.zrangebyscore(keys[0], index, index)
+    for entry in entries:
         _, counted_id, state, _ = backend.decode(entry)
         if counted_id == task_id and state != "SUCCESS" and not dry_run:
             failures.append(entry)

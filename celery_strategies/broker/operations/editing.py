@@ -43,10 +43,11 @@ class Edit(NamedTuple):
         job = self.job
         if job.record is None:
             return job.queue, job.job_list and job.job_list.priority, job.jobs_ahead, None, job.raw
-        # A replacement was made from the whole record, so nothing in that may have changed.
-        seen = (
-            job.record.digest if self.replacement else f"{job.record.state.value} {job.fingerprint}"
-        )
+        if self.replacement:
+            # The replacement was made from the whole record, so nothing in the record may have changed.
+            seen = job.record.digest
+        else:
+            seen = f"{job.record.state.value} {job.fingerprint}"
         return job.queue, None, None, job.record.reference, seen
 
 

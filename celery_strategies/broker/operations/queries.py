@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 from celery_strategies.broker import constants
 from celery_strategies.broker.batching import execute_batched, scan_keys
-from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.connection import Command, ResponseError
 from celery_strategies.broker.keys import PARAMETER
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
@@ -315,6 +315,9 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -
     state = _read_state(store, queue, ["evicted", *fields])
     overrides = json.loads(state.get("weight_overrides", "{}"))
     is_locked = abs(1000 * now - float(state.get("lock_renewed_at", 0))) < constants.LOCK_TTL_MS
+    next_job = None
+    if state.keys() >= {"next_job", "next_job_since"}:
+        next_job = state["next_job"], int(state["next_job_since"]) / 1000
     return StoredQueue(
         kombu_lists=get_kombu_lists(store, queue, priorities),
         scheduled=scheduled,
@@ -326,9 +329,7 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now: float) -
         expired=expired,
         evictable=evictable,
         evicted=int(state.get("evicted", 0)),
-        next_job=(state["next_job"], int(state["next_job_since"]) / 1000)
-        if state.keys() >= {"next_job", "next_job_since"}
-        else None,
+        next_job=next_job,
         lock_owner=state.get("lock_owner") if is_locked else None,
         weight_overrides={name: float(weight) for name, weight in overrides.items()},
     )
@@ -404,12 +405,12 @@ def get_kombu_lists(store: Store, queue: str, priorities: Iterable[int]) -> list
 
 def measure_lists(store: Store, lists: Sequence[JobList]) -> list[JobList]:
     """Return the lists that are not empty, with their current lengths."""
-    commands = [
-        ("ZCOUNT", job_list.key, *job_list.scores)
-        if job_list.is_subqueue
-        else ("LLEN", job_list.key)
-        for job_list in lists
-    ]
+    commands: list[Command] = []
+    for job_list in lists:
+        if job_list.is_subqueue:
+            commands.append(("ZCOUNT", job_list.key, *job_list.scores))
+        else:
+            commands.append(("LLEN", job_list.key))
     lengths = execute_batched(store, commands)
     return [
         job_list._replace(length=length)
@@ -463,12 +464,13 @@ def sample_subqueues(
     # The named tenants are not typical. Any other list stands for the unread subqueues of its part.
     typical = Counter(subqueue.part for subqueue in index if subqueue.tenant not in named)
     unread = counts - Counter(subqueue.part for subqueue in index)
-    weights = [
-        0
-        if job_list.tenant in named
-        else job_list.length * unread[job_list.part] / typical[job_list.part]
-        for job_list in lists
-    ]
+
+    def weigh(job_list: JobList) -> float:
+        if job_list.tenant in named:
+            return 0
+        return job_list.length * unread[job_list.part] / typical[job_list.part]
+
+    weights = [weigh(job_list) for job_list in lists]
     if unread and not any(weights):
         weights = [job_list.length for job_list in lists]
     scale = max(0, total - sum(job_list.length for job_list in lists)) / (sum(weights) or 1)

@@ -171,11 +171,10 @@ class ReservationOperations(BaseStore):
             stats_entry: How the attempt has ended, from ``encode_stats_entry``.
             starts_over: False if the job may go on from where it was, or expire.
         """
-        task, limits = (
-            (target, [LimitId.for_task_pause(target)])
-            if isinstance(target, str)
-            else (None, target)
-        )
+        if isinstance(target, str):
+            task, limits = target, [LimitId.for_task_pause(target)]
+        else:
+            task, limits = None, list(target)
         arguments = (tag.encode(), properties, delay * 1000, stats_entry, int(starts_over), task)
         return bool(self.put_back("back_off", *arguments, *(limit.encode() for limit in limits)))
 

@@ -41,9 +41,10 @@ def list_jobs() -> Response:
     snapshot = get_snapshot()
     filters = get_filters()
     selector = build_selector(filters)
-    counts = (
-        _count_workflow(filters) if selector.workflow_id else _count_by_state(snapshot, filters)
-    )
+    if selector.workflow_id:
+        counts = _count_workflow(filters)
+    else:
+        counts = _count_by_state(snapshot, filters)
     states = selector.get_states()
     slowest = request.args.get("sort") == "slowest"
     return render(

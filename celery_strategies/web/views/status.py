@@ -162,11 +162,9 @@ def _group_failures(dashboard: Dashboard, queue: str | None) -> Sequence[Failure
 def _count_waiting_tasks(dashboard: Dashboard, queue: str) -> WaitingTasks | None:
     """Count the backlog of a queue by task."""
     snapshot = dashboard.cache(Dashboard.read_snapshot).get()
-    return (
-        count_waiting_tasks(dashboard.app, dashboard.reader.store, snapshot, queue)
-        if snapshot
-        else None
-    )
+    if snapshot is None:
+        return None
+    return count_waiting_tasks(dashboard.app, dashboard.reader.store, snapshot, queue)
 
 
 def _build_task_table(tasks: Iterable[Task], charts: Charts, prefix: str = "") -> Table[Task]:

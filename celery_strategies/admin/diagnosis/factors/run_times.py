@@ -192,9 +192,9 @@ def _find_hanging_workers(
     """Return the workers that account for slower jobs, if all of their jobs and no others are long."""
     workers = find_sources(by_worker)
     own = [run for run in backlog.runs if run.worker in workers]
-    return (
-        workers if len(own) >= MIN_HANGING_JOBS and own == find_long_runs(backlog, periods) else []
-    )
+    if len(own) >= MIN_HANGING_JOBS and own == find_long_runs(backlog, periods):
+        return workers
+    return []
 
 
 def _find_slow_workers(by_worker: dict[str | None, Comparison], slow_jobs: float) -> list[str]:
