@@ -1,4 +1,9 @@
-"""The system checks that need the state of the queues. Importing a module registers its checks."""
+"""The findings of ``status``, ``doctor`` and the dashboard that need the state of the queues.
+
+``doctor.py`` runs the checks. Each module that is imported below has those of one subject, and importing it registers
+them. The other modules are the statistics behind them: ``factors`` explains a backlog, ``outbreaks`` and
+``error_groups`` explain failures, and ``evidence`` tells a change from chance.
+"""
 
 from celery_strategies.admin.diagnosis import capacity as capacity
 from celery_strategies.admin.diagnosis import connections as connections

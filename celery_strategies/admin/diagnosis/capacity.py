@@ -37,11 +37,11 @@ from celery_strategies.utils import batched
 #: How many waiting jobs are read for their tasks and tenants, and how many running jobs for their tasks.
 SAMPLE_SIZE = 200
 MAX_READ_RUNS = 500
-#: Beside a large backlog, this part of the slots may be between two jobs.
+#: With a large backlog, the slots count as busy although this share of them is free. Those are between two jobs.
 MAX_FREE_SHARE = 0.25
-#: A queue that has other workers too is a part of the load if it holds this part of the slots.
+#: A queue that other workers also serve counts toward these workers' load if it holds this share of their slots.
 MIN_HELD_SHARE = 0.25
-#: A job seems to hang from this age on, in seconds, if that is this many times the longest attempt of its task.
+#: A job seems to hang once it has run for this many seconds, and this many times as long as its task ever has.
 MIN_HANGING_AGE = 20
 HANGING_RUN_TIMES = 3
 #: With fewer attempts, the longest says little.
@@ -220,7 +220,10 @@ def _read_histories(
 def _find_sharing_queues(
     snapshot: Snapshot, queues: list[Queue], jobs: list[RunningJob]
 ) -> list[Queue]:
-    """Return the queues that use the same slots as some: they have no other workers, or hold many of those slots."""
+    """Return the queues that compete for the slots of *queues*, including those themselves.
+
+    A queue competes if it has no other workers, or if its jobs hold many of the slots.
+    """
     workers = {worker.id for worker in _get_workers(snapshot, queues[0])}
     held = Counter(job.queue for job in jobs)
     return [
@@ -232,7 +235,10 @@ def _find_sharing_queues(
 
 
 def _read_runs(store: PartitionStore, now: float, jobs: Sequence[RunningJob]) -> list[Run]:
-    """Return some running jobs with their tasks. Of very many, those of about the same age get one job's task."""
+    """Return some running jobs with their tasks.
+
+    If there are over ``MAX_READ_RUNS``, the jobs are grouped by age, and only one job of each group is read.
+    """
     by_age = sorted(jobs, key=lambda job: job.started_at)
     size = max(1, math.ceil(len(jobs) / MAX_READ_RUNS))
     groups = {group[0].reference.encode(): group for group in batched(by_age, size)}
@@ -257,9 +263,10 @@ def _count_waiting(snapshot: Snapshot, queues: list[Queue]) -> int:
 def _measure_wait(queues: list[Queue], waiters: list[Waiter], ages: list[float]) -> float:
     """Return for how long jobs have lacked a slot. *ages* are those of the running jobs, youngest first."""
     waits = [waiter.seconds for waiter in waiters]
-    # Whatever held a job before, no slot has been free since the last start.
+    # A job may have waited for a limit at first. But it has certainly lacked a slot since the last job started.
     waits += [min(ages[0], queue.wait.seconds) for queue in queues if queue.wait]
-    # A tenant at its plan often lacks one slot for a moment. If plans leave much room, they are not the cause.
+    # A tenant at the limit of its plan often lacks one slot for a moment, so its wait usually does not count. It counts
+    # if the plans would allow many more jobs to start, because slots are then what is missing.
     below_plan = [
         (min(tenant.limit.room, tenant.waiting), tenant.slot_wait.seconds)
         for queue in queues
@@ -316,7 +323,7 @@ def _check_hanging_jobs(
 
 
 def _are_many(held_by: Sequence[str], workers: Sequence[RegisteredWorker]) -> bool:
-    """Return whether some jobs, given the name of each one's worker, fill a worker or hold many of all slots."""
+    """Return whether some jobs fill a worker, or hold many of all slots. *held_by* has each job's worker."""
     counts = Counter(held_by)
     if any(counts[worker.name] >= worker.slots > 1 for worker in workers):
         return True

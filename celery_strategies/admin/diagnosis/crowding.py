@@ -4,8 +4,9 @@ A queue that has no free slot is *contended*. A tenant crowds out others there i
 
 - It holds a quarter or more of the slots that serve the queue. Its jobs in other queues count too, if they run on the
   same workers. Whether it has a backlog does not matter.
-- That is more than its weighted share among those that hold or wait for these slots, rounded up. Of several such
-  tenants, only the one that holds most is named. No weight entitles it to all of several slots while no job starts.
+- That is more than its weighted share, rounded up. The shares are those of the tenants that hold or wait for these
+  slots. While no job starts, no tenant's share is more than all slots but one. If several tenants exceed their share,
+  only the one that holds most slots is named.
 - Another tenant has waited ``MIN_WAIT_SECONDS`` for a slot, and holds at most half as many for its weight.
 - It is not a matter of a moment: see :func:`_is_lasting`.
 
@@ -271,8 +272,9 @@ def _may_have_filled_its_limit(tenant: TenantState, seconds: float) -> bool:
 def _get_time_below_limit(tenant: TenantState, ages: list[float]) -> float:
     """Return for how many seconds a tenant has certainly been below its concurrency limit.
 
-    Redis does not record that. But if the tenant is two jobs below its limit, two of its jobs have ended since it was
-    last at the limit, and their slots have started other jobs. So that was before the second youngest job started.
+    Redis does not record that, so it is inferred. Suppose that the tenant is two jobs below its limit. Then two of its
+    jobs have ended since it was last at the limit, and each freed slot has started another job. So the tenant has been
+    below its limit at least since the second youngest job started.
     """
     room = tenant.limit.room
     return ages[int(room) - 1] if 0 < room <= len(ages) else math.inf

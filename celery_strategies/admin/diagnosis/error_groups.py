@@ -103,7 +103,10 @@ def group_failures(
 
 
 def _estimate(outcomes: Outcomes, sample: Sample, since: float) -> Estimate:
-    """Match the sample with the number of failures that the statistics have for each queue and task."""
+    """Scale the sample up to the failures that the statistics have counted.
+
+    For example, if a task has 500 failures and the sample has 100 of them, each job in the sample stands for five.
+    """
     read = defaultdict[tuple[str, str], list[Failure]](list)
     for failure in sample.failures:
         if failure.time >= since:

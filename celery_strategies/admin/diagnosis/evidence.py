@@ -11,20 +11,19 @@ from typing import NamedTuple
 MIN_DEVIATIONS = 4
 #: At most this many tenants, tasks or workers are named for a change.
 MAX_NAMED = 3
-#: Each of them must account for this part of the change.
+#: Each tenant, task or worker that is named must account for this share of the change.
 MIN_OWN_SHARE = 0.2
 #: Together, they must account for this part of a rise.
 MIN_JOINT_SHARE = 0.8
-#: They must have risen this many times as much as the rest.
+#: Their relative rise must be this many times that of the rest.
 MIN_LEAD = 10
-#: If the rest had risen as much as they have, that would have added the worth of at least this many jobs.
+#: The rest must be large enough to show that it has not risen. An equal rise must have added this many jobs to it.
 MIN_MISSING_JOBS = 30
-#: A rise that comes from few jobs is attributed to some names only if chance would have put all of those jobs there
-#: with less than this probability.
+#: A few slow jobs may share a task, a tenant or a worker by chance. Nobody is named if that is likelier than this.
 MAX_CHANCE = 0.003
-#: The names for an error must have this part of its failures.
+#: A finding names the tenants, tasks or workers of an error only if they have this share of its failures.
 MIN_FAILURE_SHARE = 0.9
-#: The rest must have this many standard deviations fewer than if the error struck all jobs alike.
+#: The others must clearly be spared. Their failures must be this many standard deviations below an even spread.
 MIN_SPARED_DEVIATIONS = 5
 
 
@@ -95,9 +94,10 @@ def find_sources(parts: Mapping[str | None, Comparison], jobs: float = math.inf)
 def find_concentration(
     failures: Counter[str | None], attempts: Counter[str | None], max_names: int = MAX_NAMED
 ) -> list[str]:
-    """Return the few names that have nearly all of some failures, unless they simply have nearly all attempts.
+    """Return the few tenants, tasks or workers that have nearly all of some failures.
 
-    Unlike :func:`find_sources`, this needs no usual values: it compares the names with each other.
+    A worker with 95 % of the failures is not named if it also runs 95 % of the jobs. Unlike
+    :func:`find_sources`, this needs no usual values, because it compares the names with each other.
     """
     total = failures.total()
     names = [

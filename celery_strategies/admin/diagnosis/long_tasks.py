@@ -132,7 +132,7 @@ def _check_period(
     of_long = Stats.add_up(long.values())
     other_starts = max(0, usage.total.starts - Stats.add_up(short.values()).attempts)
     slots = sum(worker.slots for worker in queue.consumers)
-    # While long jobs fill all slots, one ends about this often. Much shorter waits have other causes.
+    # While long jobs fill all slots, a slot becomes free about this often. Much shorter waits have other causes.
     turnover = (of_long.mean_run_time or 0) / max(1, slots)
     min_wait = max(bound for bound in BOUNDS if bound <= max(MIN_WAIT, turnover / 4))
     waits = usage.total.waits.buckets

@@ -24,13 +24,13 @@ MIN_USUAL_FAILURE_RATE = 0.03
 #: Higher rates never count as usual. Otherwise a long incident would become the usual value.
 MAX_USUAL_FAILURE_RATE = 0.15
 MAX_USUAL_RETRY_RATE = 0.8
-#: A task has usual rates if it had this many times as many attempts before the last five minutes as in them.
+#: A task's history gives a usual rate only if it has this many times as many attempts as the last five minutes.
 MIN_HISTORY_RATIO = 10
 #: A retry storm has at least this many retries.
 MIN_STORM_RETRIES = 20
-#: An outbreak is over when the latest attempts are normal again. Those are at least this many.
+#: An outbreak is over when the latest attempts are normal again. That is judged by at least this many attempts,
+#: from at least this many seconds.
 LATEST_ATTEMPTS = 30
-#: They also cover at least this many seconds.
 LATEST_SECONDS = 30
 #: Processes keep dying if this many have died in five minutes.
 MIN_CRASHES = 3
@@ -72,7 +72,10 @@ class Outcomes:
         )
 
     def get_earlier_rate(self, task: str, counter: str, of: str) -> float:
-        """Return one counter of a task as a fraction of another, before the intervals. Without a history, return 0."""
+        """Return a task's rate from before the last five minutes, such as its ``failed`` jobs *of* its ``finished``.
+
+        Return 0 if the task has too little history.
+        """
         totals = self.totals.get(task, Stats())
         recent = self.tasks.get(task, Stats())
         earlier = getattr(totals, of) - getattr(recent, of)
@@ -82,7 +85,7 @@ class Outcomes:
 
 
 class Tally(NamedTuple):
-    """The attempts since a time, how many of them have failed or were retried, and how many usually would."""
+    """The attempts since a time. *hits* are those that failed, expired or were retried, and *expected* is usual."""
 
     since: float
     attempts: int
@@ -96,7 +99,7 @@ class Tally(NamedTuple):
 
     @property
     def is_high(self) -> bool:
-        """Whether the hits, as failures, are a high rate."""
+        """Whether at least a tenth of the attempts are hits, and twice as many as usual."""
         return self.hits >= max(1, MIN_FAILURE_RATE * self.attempts, 2 * self.expected)
 
 
@@ -117,7 +120,12 @@ class Crashes(NamedTuple):
 
 
 def _accumulate(parts: Sequence[Tally], now: float) -> tuple[list[Tally], Tally]:
-    """Return the totals from each interval's start until now, shortest first, and that of the latest attempts."""
+    """Add up the intervals, going back in time from now.
+
+    Returns:
+        The running totals, such as those of the last 15, 30 and 45 seconds. Also the first of them that is large enough
+        to judge the present by, or else the last.
+    """
     totals: dict[float, Tally] = {}
     total = Tally(now, 0, 0, 0)
     for since, attempts, hits, expected in sorted(parts, reverse=True):
@@ -133,7 +141,7 @@ def _accumulate(parts: Sequence[Tally], now: float) -> tuple[list[Tally], Tally]
 
 
 def find_outbreaks(outcomes: Outcomes) -> list[Outbreak]:
-    """Return the tasks and workers whose jobs are failing unusually often, and the whole if that is."""
+    """Return the tasks and workers whose jobs are failing unusually often. All jobs together are checked too."""
     usual_rates = {
         task: _get_usual_rate(outcomes, task, "failed", "finished") for task in outcomes.tasks
     }
@@ -195,7 +203,7 @@ def _get_usual_rate(outcomes: Outcomes, task: str, counter: str, of: str) -> flo
 
 
 def find_retry_storms(outcomes: Outcomes) -> dict[str, Tally]:
-    """Return the tasks most of whose latest attempts have ended in a retry, although that is not their habit.
+    """Return the tasks that are now retried in most attempts, unless they usually are.
 
     Celery's ``chord_unlock`` is exempt, because it waits for a chord by retrying.
     """
@@ -205,7 +213,7 @@ def find_retry_storms(outcomes: Outcomes) -> dict[str, Tally]:
             continue
         # A task may poll by retrying. That is no habit if its jobs never succeed.
         usual = outcomes.get_earlier_rate(task, "retried", "attempts") if recent.succeeded else 0
-        # In a storm, half of the attempts that would usually end a job are retries too.
+        # The threshold is halfway between the usual rate and 100 %. A task that usually retries 60 % needs over 80 %.
         rate = (1 + min(MAX_USUAL_RETRY_RATE, usual)) / 2
         parts = [
             Tally(interval.start, stats.attempts, stats.retried, rate * stats.attempts)

@@ -109,9 +109,10 @@ class SlotHistory:
         return any(not slots for slots, _ in self._measure(start, end))
 
     def get_usual(self, start: float, end: float) -> int:
-        """Return the most slots that there were for a quarter of the time in which a period had any.
+        """Return the usual number of slots in a period: the 75th percentile over the time in which it had any.
 
-        The mean would be lowered by a loss late in the period, and the maximum raised by the overlap in a deploy.
+        For example, 12 slots for 50 s, 16 for 5 s of a deploy, and then 4 for 45 s give 12. The mean would be lowered
+        by the loss, and the maximum raised by the deploy.
         """
         parts = sorted((part for part in self._measure(start, end) if part[0]), reverse=True)
         remaining = sum(seconds for _, seconds in parts) / 4

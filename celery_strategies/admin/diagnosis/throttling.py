@@ -74,7 +74,8 @@ class Throttle:
     def main_tenant(self) -> str | None:
         """The tenant that holds most of a shared task limit, or else has the oldest backlog for it.
 
-        Waiting tenants share a rate evenly, so the one that has waited longest has taken the most, in any unit.
+        Waiting tenants share a rate evenly. So the tenant that has waited longest has used most of the rate, also if
+        jobs have different costs.
         """
         if self.limit.id.scope != "task" or not any(self.waits):
             return None

@@ -99,7 +99,10 @@ def explain_backlog(backlog: Backlog) -> Explanation | None:
 
 
 def _is_large(backlog: Backlog, periods: Periods) -> bool:
-    """Return whether a new job would wait too. Under fair share, one tenant can wait long in a short queue."""
+    """Return whether the backlog has at least ``MIN_WAIT`` seconds of work, or its slots stand still.
+
+    A long wait alone does not show that. Under fair share, a heavy tenant's job can wait long in a short queue.
+    """
     if backlog.wait < MIN_WAIT:
         return False
     if backlog.wait >= MIN_USUAL_WAIT or all(run.age >= MIN_WAIT for run in backlog.runs):

@@ -24,7 +24,7 @@ from celery_strategies.admin.formatting import build_command, format_count, form
 FLOOD_SHARE = 0.8
 #: The backlog must then have this many jobs for each slot.
 FLOOD_JOBS_PER_SLOT = 10
-#: The jobs of a burst have at least this part of the age of its oldest.
+#: A job belongs to a burst if it is at least this many times as old as its tenant's oldest job.
 BURST_AGE_SHARE = 0.6
 
 #: A queue, and a task or a tenant.
@@ -32,7 +32,10 @@ Key: TypeAlias = tuple[str, str | None]
 
 
 def compare_arrivals(backlog: Backlog, periods: Periods) -> Change | NoChange:
-    """Compare the arrivals. Each job counts by the slot time that it needs, so that a few exports are not missed."""
+    """Report a rise in the work that arrives, and the tenant or task that it comes from.
+
+    Each job counts by its task's usual run time. So ten more exports can be a rise, although ten more mails are not.
+    """
     growth = max(0, backlog.sample_weight * len(backlog.sample) - periods.waiting_before)
     weight = growth / max(1, len(backlog.sample))
     of_tenants = _count_starts(periods.since)
@@ -57,7 +60,7 @@ def compare_arrivals(backlog: Backlog, periods: Periods) -> Change | NoChange:
         return NoChange.from_rise(total.rise)
 
     def has_clearly_risen(count: Comparison) -> bool:
-        # The usual rate is uncertain too, and so is the part of the count that comes from the sample.
+        # Two more errors widen the margin: the usual rate is an estimate, and the waiting jobs were only sampled.
         sampled = min(1, growth / max(1, count.actual))
         spread = math.sqrt(1 + scale + sampled * max(0, weight - 1) / 4)
         return count_deviations(count.actual, count.expected) >= MIN_DEVIATIONS * spread
@@ -120,7 +123,7 @@ def _find_only_source(periods: Periods, arrivals: Counter[Key]) -> Change | None
 def _find_burst(backlog: Backlog) -> Change | None:
     """Name a tenant that has published nearly all waiting jobs at once. That too shows without a history.
 
-    The jobs that a mere shortage leaves waiting have all ages, from none to the longest wait.
+    The jobs of a burst are all about equally old. In a mere shortage of slots, the waiting jobs have all ages.
     """
     [(tenant, _)] = Counter(job.tenant for job in backlog.sample).most_common(1) or [(None, 0)]
     ages = [job.age for job in backlog.sample if job.tenant == tenant and job.age is not None]
@@ -168,7 +171,8 @@ def _weigh(
     counts: Mapping[Key, Comparison], get_cost: Callable[[str, str | None], float]
 ) -> dict[str | None, Comparison]:
     """Turn the arrivals by queue and name into the slot time that they need, by name."""
-    # That nothing else arrives is evidence too. With this one job, a flood is named in a fleet that is otherwise idle.
+    # find_sources() names nobody unless there are other jobs to compare with. This placeholder stands for those, so
+    # that a flood is also named in a fleet that is otherwise idle.
     parts = defaultdict[str | None, list[Comparison]](list, {None: [Comparison(jobs=1)]})
     for (queue, name), count in counts.items():
         cost = get_cost(queue, name)

@@ -49,7 +49,7 @@ class Backlog:
     #: How many jobs lack only a slot, and for how many seconds the oldest has.
     size: int
     wait: float
-    #: A random sample of the waiting jobs, and for how many jobs each of them stands.
+    #: A random sample of the waiting jobs. Each job in it stands for ``sample_weight`` jobs.
     sample: Sequence[WaitingJob]
     sample_weight: float
     #: How many more jobs are queued, but held by a limit or a pause.
@@ -75,7 +75,7 @@ class Change:
     """A factor that has clearly moved."""
 
     factor: Factor
-    #: How many times as much of the slots the jobs need because of it.
+    #: By how many times the change has raised the demand for each slot. It is 2 if half of the slots are gone.
     ratio: float
     #: A sentence or two with both figures.
     message: str

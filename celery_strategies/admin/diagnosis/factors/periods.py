@@ -22,7 +22,7 @@ from celery_strategies.stats.models import (
 MAX_USUAL_SECONDS = 3600
 #: A shorter history, in seconds, gives no usual values.
 MIN_USUAL_SECONDS = 10
-#: While less than this part of the slots is in use, no backlog is waiting for them.
+#: If less than this share of the slots was in use in an interval, no jobs were waiting for a slot then.
 BUSY_SHARE = 0.75
 #: A new worker has sent its first update after this many seconds, if jobs are waiting.
 STARTUP_SECONDS = 60
@@ -119,7 +119,7 @@ class Periods:
                 continue
             slots = backlog.slots.get_mean(interval.start, interval.end)
             used = sum(usage.total.slot_seconds for usage in interval.queues.values())
-            # The recorded backlog includes the jobs that limits held. Idle slots show that it had no others.
+            # The recorded backlog includes the jobs that limits held. If slots were idle, those were its only jobs.
             had_idle_slots = (
                 interval.end < backlog.now and used < BUSY_SHARE * slots * interval.seconds
             )
@@ -133,7 +133,7 @@ class Periods:
 
     @cached_property
     def mean_run_time(self) -> float:
-        """That of all jobs that have ended, before the backlog or since. 0 if none has."""
+        """The mean run time of all jobs that have ended, before the backlog or since. 0 if no job has."""
         periods = filter(None, (self.usual, self.since))
         total = Stats.add_up(stats for period in periods for stats in period.tasks.values())
         return total.mean_run_time or 0

@@ -1,4 +1,8 @@
-"""Compare run times with the usual ones. Each task is compared with itself, so another mix of tasks is no change."""
+"""Compare run times with the usual ones.
+
+Each task is compared with its own history. So a burst of exports does not make jobs seem slower, as long as each export
+takes its usual time.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +34,11 @@ from celery_strategies.stats.models import Histogram, Stats, UsageByTenant
 RECENT_SECONDS = 60
 #: A running job is long if it has taken ``MIN_WAIT``, and this many times its task's mean.
 LONG_RUN_TIMES = 5
-#: Workers hang if all of their jobs and no others are long, and those are at least this many.
+#: Some workers count as hanging if they have all long jobs and no other jobs. That takes at least this many long jobs.
 MIN_HANGING_JOBS = 3
 #: A tenant or a worker has a usual run time of its own from this many jobs on.
 MIN_OWN_JOBS = 10
-#: Beside a tenant, tasks are named only if they have this part of the extra time.
+#: If a finding names a slow tenant, it also names a task only if that task has this share of the extra time.
 TASK_SHARE_BESIDE_TENANT = 0.95
 
 
@@ -43,11 +47,11 @@ class Measurement(NamedTuple):
 
     #: By task.
     seconds: dict[str, Comparison]
-    #: The same, except that a job counts only as far as it has taken slot time from this period.
+    #: The same, except that a job's extra time counts for at most the length of the period.
     in_period: dict[str | None, Comparison]
     #: The standard deviation of the total, if nothing has changed.
     deviation: float
-    #: From about how many jobs the extra time comes: 4 if four jobs hang, and very many if each is slower.
+    #: About how many jobs account for the extra time. It is 4 if four jobs hang, and large if every job is slower.
     slow_jobs: float
 
 
@@ -60,7 +64,7 @@ class SlotTime(NamedTuple):
 
 
 def compare_run_times(backlog: Backlog, periods: Periods) -> Change | NoChange:
-    """Compare the run times of the last minute, and if they are no change, all since the backlog began."""
+    """Report jobs that are slower in the last minute, or else in the whole time since the backlog began."""
     recent = periods.get_latest(RECENT_SECONDS)
     result = _compare(backlog, periods, recent)
     if isinstance(result, Change) or recent.seconds == periods.since.seconds:
@@ -135,7 +139,7 @@ def _measure(backlog: Backlog, periods: Periods, period: Period) -> Measurement:
         jobs = stats.run_times.buckets.total() + len(ages)
         seconds[task] = Comparison(stats.run_times.total + sum(ages), jobs * mean, jobs)
 
-        # A single job of an hour has taken one slot from this period, and not an hour.
+        # A job that ends after an hour has held its slot for only the length of this period.
         durations = [*_list_durations(stats.run_times), *((age, 1) for age in ages)]
         capped = [(min(duration, mean + period.seconds), count) for duration, count in durations]
         # Only the jobs that succeed can show that their task is as fast as usual.
@@ -154,7 +158,10 @@ def _measure(backlog: Backlog, periods: Periods, period: Period) -> Measurement:
 
 
 def _are_most_slower(periods: Periods, period: Period) -> bool:
-    """Return whether most jobs are of tasks whose median has risen. A few jobs that hang raise only the mean."""
+    """Return whether most jobs belong to tasks whose median run time has risen.
+
+    The median tells a slow database from a few jobs that hang. Both raise the mean.
+    """
     jobs = Counter[bool]()
     for task, stats in period.tasks.items():
         median = stats.run_times.get_quantile(0.5)
@@ -189,7 +196,7 @@ def _add_up_powers(durations: list[tuple[float, int]], exponent: int) -> float:
 def _find_hanging_workers(
     backlog: Backlog, periods: Periods, by_worker: dict[str | None, Comparison]
 ) -> list[str]:
-    """Return the workers that account for slower jobs, if all of their jobs and no others are long."""
+    """Return the workers on which every job is long, provided that no other worker has a long job."""
     workers = find_sources(by_worker)
     own = [run for run in backlog.runs if run.worker in workers]
     if len(own) >= MIN_HANGING_JOBS and own == find_long_runs(backlog, periods):
@@ -198,7 +205,7 @@ def _find_hanging_workers(
 
 
 def _find_slow_workers(by_worker: dict[str | None, Comparison], slow_jobs: float) -> list[str]:
-    """Return the workers that account for slower jobs, unless a few slow jobs may have met there by chance."""
+    """Return the workers that have most of the extra run time, unless a few slow jobs may have met there by chance."""
     if not (workers := find_sources(by_worker)):
         return []
     own = sum(by_worker[name].actual for name in workers)
@@ -212,7 +219,7 @@ def _find_tasks_and_tenants(
 ) -> tuple[list[str], list[str]]:
     """Return the tasks and the tenant that account for slower jobs.
 
-    The jobs of a slow tenant have some tasks too. Those are named only if there is just one.
+    A slow tenant also makes its tasks look slow. So beside a tenant, a task is named only if it is the only slow one.
     """
     tasks = find_sources(measured.in_period, measured.slow_jobs)
     tenants = find_sources(by_tenant, measured.slow_jobs)

@@ -18,9 +18,9 @@ from celery_strategies.admin.formatting import (
     format_task,
 )
 
-#: The slots have moved if at most this part of them is left.
+#: Slots count as lost if at most this share of the usual number is left.
 MAX_REMAINDER = 0.8
-#: A loss is recent if it was within this many seconds before the backlog, or later.
+#: A loss of slots is recent if it came at most this many seconds before the backlog began.
 RECENT_SECONDS = 60
 STOPPING_HINT = (
     "wait, or add workers under other names. Killing a stopping worker would interrupt its jobs"
@@ -28,13 +28,13 @@ STOPPING_HINT = (
 
 
 def compare_slots(backlog: Backlog, periods: Periods, other_ratio: float) -> Change | NoChange:
-    """Compare the slots of now, and if they are no change, their mean since the backlog began.
+    """Report a loss of slots, even if they have come back since the backlog began.
 
     Args:
         backlog: The backlog.
         periods: Its periods.
-        other_ratio: The largest ratio among the other changes. A loss that is not recent, such as an autoscaler's,
-            counts only if it is larger.
+        other_ratio: By how many times arrivals or run times have risen. An older loss of slots counts only if it is
+            larger than that. For example, an autoscaler's step half an hour ago is not blamed for a flood.
     """
     history = backlog.slots
     current = history.current
