@@ -126,8 +126,9 @@ def test_the_figures_beside_a_chart_agree_with_it(
 def test_the_leading_figures_show_the_last_minute(clock, client, send, make_worker, page):
     worker = make_worker(strategies_fair_share=True)
     worker.run_for(clock, 120, interval=30)
-    send("a b c", "jobs", "fail", tenant="acme", sent_at=clock.time() - 2)
-    send("hangs", "jobs", "work", 1, tenant="acme", sent_at=clock.time() - 2)
+    send("a b c", "jobs", "fail", tenant="acme")
+    send("hangs", "jobs", "work", 1, tenant="acme")
+    clock.advance(2)
     worker.run_for(clock, 10, interval=10)
     text = client.read(page)
     assert re.search(r"Wait p95 2\.0 s in the last minute", text)
