@@ -42,9 +42,8 @@ class ProcessTree:
         """Return the processes that are alive."""
         found = []
         for pid in psutil.pids():
-            with suppress(
-                psutil.Error, OSError
-            ):  # The process has exited, or belongs to another user.
+            # The process may have exited, or belong to another user.
+            with suppress(psutil.Error, OSError):
                 if psutil.Process(pid).environ().get("PROCESS_TREE") == self._mark:
                     found.append(pid)
         return found
@@ -73,6 +72,13 @@ def get_cpu_time(*pids: int) -> float:
 
 
 def count_wakeups(*pids: int) -> int:
-    """Return how often all threads of some processes have gone to sleep. Needs Linux."""
-    threads = (each for pid in pids for each in psutil.Process(pid).threads())
-    return sum(psutil.Process(thread.id).num_ctx_switches().voluntary for thread in threads)
+    """Return how often all threads of some processes have gone to sleep. Needs Linux.
+
+    A thread that has ended is not counted, because Linux no longer has its figure.
+    """
+    count = 0
+    for pid in pids:
+        for thread in psutil.Process(pid).threads():
+            with suppress(psutil.NoSuchProcess):  # The thread has ended since it was listed.
+                count += psutil.Process(thread.id).num_ctx_switches().voluntary
+    return count

@@ -28,11 +28,14 @@ def wait_until_visible(redis):
 
 
 def test_stock_and_strategies_workers_share_a_queue(send, start_worker, log):
-    start_worker(stock=True)
+    start_worker(stock=True, worker_prefetch_multiplier=1)
     start_worker()
     names = [str(n) for n in range(60)]
     send(" ".join(names))
     assert sorted(log.wait(60), key=int) == names
+    # Each worker has one slot, so both of these start only if both workers fetch.
+    send("a b", "jobs", "late", 600)
+    assert sorted(log.wait(62)[60:]) == ["a", "b"]
 
 
 def test_stock_worker_restores_abandoned_jobs_but_not_running_ones(redis, send, start_worker, log):
