@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from benchmarks.workers import run_redis
+from benchmarks.workers import get_data_bytes, run_redis
 from tests.support.processes import ProcessTree, count_wakeups, get_cpu_time
 from tests.support.proxy import Proxy
 from tests.support.waiting import wait_until
@@ -248,10 +248,10 @@ class Fleet:
 
     def _run_backlog(self, count: int) -> Figures:
         redis = self._server.process.pid
-        empty, began = self._get_redis_bytes(), get_cpu_time(redis)
+        empty, began = get_data_bytes(self._server), get_cpu_time(redis)
         with self._hold_slots():
             cpu = self._publish([0] * count)
-            full, published = self._get_redis_bytes(), get_cpu_time(redis)
+            full, published = get_data_bytes(self._server), get_cpu_time(redis)
         figures = {"publish_us": (published - began) / count * 1e6}
         self._wait_for_jobs()
         # The first jobs were prefetched, and the last ones leave slots idle.
@@ -279,10 +279,6 @@ class Fleet:
         wait_until(
             self._have_jobs_started, f"{self.system} has started all jobs", TIMEOUT_SECONDS, 0.05
         )
-
-    def _get_redis_bytes(self) -> int:
-        info: Any = self._server.client.info("memory")
-        return info["used_memory"] - info["mem_clients_normal"]
 
     @contextmanager
     def _hold_slots(self) -> Iterator[None]:

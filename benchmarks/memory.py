@@ -23,7 +23,7 @@ from typing import Any
 from celery import Celery
 
 from benchmarks.tables import format_table, write_sections
-from benchmarks.workers import run_redis, run_worker
+from benchmarks.workers import get_data_bytes, run_redis, run_worker
 from celery_strategies import Client, setup
 from tests.support.waiting import wait_until
 
@@ -77,8 +77,7 @@ def measure(size: int, count: int, *, stock: bool, is_foreign: bool) -> list[flo
         def get_bytes() -> int:
             time.sleep(3)  # Redis shrinks the buffers of idle clients.
             client.slowlog_reset()  # Its entries count as used memory.
-            info = client.info("memory")
-            return info["used_memory"] - info["mem_clients_normal"]
+            return get_data_bytes(server)
 
         def add_jobs(number: int, queue: str, countdown: int | None = None) -> float:
             before = get_bytes()

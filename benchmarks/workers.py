@@ -11,6 +11,7 @@ import uuid
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from typing import Any
 
 from tests.support.processes import ProcessTree
 from tests.support.redis_server import RedisServer
@@ -64,3 +65,13 @@ def run_worker(
         except AssertionError:
             print(log.read_text()[-2000:], file=sys.stderr)
             raise
+
+
+def get_data_bytes(server: RedisServer) -> int:
+    """Return the memory that a server uses, apart from the buffers of its clients and the heap of its scripts.
+
+    From Redis 7.4 on, ``used_memory`` includes Lua's heap, which grows and shrinks by megabytes with its garbage.
+    """
+    info: Any = server.client.info("memory")
+    heap = info["used_memory_vm_total"] if server.counts_lua_heap else 0
+    return info["used_memory"] - info["mem_clients_normal"] - heap

@@ -75,13 +75,17 @@ class RedisServer(ServerProcess):
         super().__init__(folder, command, ("127.0.0.1", self.port), client)
 
     @property
+    def counts_lua_heap(self) -> bool:
+        """Whether Lua's heap counts as used memory, as from Redis 7.4 on. Valkey reports version 7.2, and doesn't."""
+        return Version(self.client.info("server")["redis_version"]) >= Version("7.4")
+
+    @property
     def memory_scale(self) -> int:
         """The factor by which a test of a nearly full server must enlarge the server and its data.
 
-        From Redis 7.4 on, Lua's heap counts toward ``maxmemory``. It grows and shrinks by about 2 MB as scripts run,
-        which would swamp a server of 10 MB. Valkey doesn't count it, and reports version 7.2.
+        Lua's heap grows and shrinks by about 2 MB as scripts run, which would swamp a server of 10 MB.
         """
-        return 3 if Version(self.client.info("server")["redis_version"]) >= Version("7.4") else 1
+        return 3 if self.counts_lua_heap else 1
 
     def flush(self) -> None:
         """Delete all keys. Each flush would make Kvrocks slower, so it starts again without its files."""
