@@ -139,9 +139,9 @@ def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 40) ->
             for name in ("evalsha", "fcall", "exists", "zcount")
         )
         return {
-            "percent of a core": 100 * share,
-            "percent of a core, in commands": busy_us / seconds / 1e4,
-            "longest call, ms": get_longest_call_ms(server),
+            "Redis CPU, % of a core": 100 * share,
+            "Of that in commands, % of a core": busy_us / seconds / 1e4,
+            "Longest call, ms": get_longest_call_ms(server),
         }
 
 
@@ -150,7 +150,7 @@ def measure_queues(count: int = 300, seconds: float = 20) -> Figures:
     servers = {}
     queues = ",".join(f"queue-{number}" for number in range(count))
     with ExitStack() as stack:
-        for label, settings in (("plain", {}), ("fair share", RECOMMENDED)):
+        for label, settings in (("without fair share", {}), ("with fair share", RECOMMENDED)):
             servers[label] = server = stack.enter_context(run_redis())
             stack.enter_context(run_worker(server, 4, "-Q", queues, **settings))
         time.sleep(5)
@@ -161,7 +161,7 @@ def measure_queues(count: int = 300, seconds: float = 20) -> Figures:
             label: each.client.info("stats") for label, each in servers.items()
         }
     return {
-        f"commands a second, {label}": each["total_commands_processed"] / seconds
+        f"Commands a second, {label}": each["total_commands_processed"] / seconds
         for label, each in stats.items()
     }
 
@@ -183,7 +183,7 @@ def measure_probe(count: int = 50) -> Figures:
                 (measure(probe, "live", path), measure(sys.executable, "-c", ""))
                 for _ in range(count)
             ]
-    names = ("CPU, ms", "of that for starting Python")
+    names = ("CPU, ms", "Of that for starting Python, ms")
     return dict(zip(names, map(median, zip(*samples, strict=True)), strict=True))
 
 
@@ -198,11 +198,11 @@ def measure_recovery() -> Figures:
             server.client.slowlog_reset()
             before = get_redis_cpu_time(server)
             assert store.unregister("dead", max_deliveries=5) == (slots, 0)
-            figures[f"µs for each of {slots:,} jobs"] = (
+            figures[f"Redis CPU a job if it held {slots:,}, µs"] = (
                 (get_redis_cpu_time(server) - before) / slots * 1e6
             )
-            figures["longest call, ms"] = max(
-                figures.pop("longest call, ms", 0), get_longest_call_ms(server)
+            figures["Longest call, ms"] = max(
+                figures.pop("Longest call, ms", 0), get_longest_call_ms(server)
             )
     return figures
 
@@ -222,7 +222,7 @@ def measure_flood(count: int = 500_000, *, rounds: int) -> Figures:
                 )
             waits.append(float(started_at) - ready_at)
             longest.append(get_longest_call_ms(server))
-    return {"seconds from ready to start": median(waits), "longest call, ms": median(longest)}
+    return {"Wait from the worker's start, s": median(waits), "Longest call, ms": median(longest)}
 
 
 def measure_job(tenants: int, backlog: int = 200_000, count: int = 15_000) -> tuple[float, float]:
@@ -255,9 +255,9 @@ def measure_tenants(*, rounds: int) -> Figures:
     figures, totals = {}, []
     for size, costs in zip(sizes, zip(*samples, strict=True), strict=True):
         totals.append(median(map(sum, costs)))
-        figures[f"µs a job, {size:,} tenants"] = totals[-1]
-        figures[f"of that for classifying, {size:,} tenants"] = median(each[0] for each in costs)
-    return {**figures, "dearest, percent of the cheapest": 100 * max(totals) / min(totals)}
+        figures[f"Redis CPU a job with {size:,} tenants, µs"] = totals[-1]
+        figures[f"Of that for classifying among {size:,}, µs"] = median(each[0] for each in costs)
+    return {**figures, "The highest cost, % of the lowest": 100 * max(totals) / min(totals)}
 
 
 def measure_busiest(url: str, servers: Sequence[RedisServer]) -> tuple[float, float]:
@@ -309,8 +309,12 @@ def measure_partitions(*, rounds: int) -> Figures:
             with closing(RedisCluster(server.folder, replicas=False)) as cluster:
                 spread = measure_busiest(cluster.url, cluster.nodes)
         samples.append((*single, *spread, 100 * spread[0] / single[0], 100 * spread[1] / single[1]))
-    kinds = ("single server, µs", "busiest shard, µs", "busiest shard, percent")
-    names = [f"{kind}, {load}" for kind in kinds for load in ("backlog", "near-empty")]
+    kinds = (
+        "Redis CPU a job on one server, {}, µs",
+        "The same on the busiest shard, {}, µs",
+        "The busiest shard, {}, % of one server",
+    )
+    names = [kind.format(load) for kind in kinds for load in ("in a backlog", "with idle workers")]
     return dict(zip(names, map(median, zip(*samples, strict=True)), strict=True))
 
 
@@ -326,6 +330,16 @@ MEASUREMENTS: dict[str, Callable[..., Figures]] = {
 
 
 NAMES = tuple(MEASUREMENTS)
+#: What the table in docs/performance.md calls each measurement.
+SITUATIONS = {
+    "queues": "An idle worker with 300 queues",
+    "probe": "One health probe",
+    "recovery": "Requeuing the jobs of a dead worker",
+    "flood": "One job behind another tenant's 500,000",
+    "tenants": "A backlog of 200,000 jobs",
+    "partitions": "A queue that is spread over three shards",
+    "upkeep": "The heartbeats of 1,000 busy workers",
+}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -338,8 +352,10 @@ def run(args: argparse.Namespace) -> None:
     rows = []
     for name in args.names or NAMES:
         options = {"rounds": args.rounds} if name in ("flood", "tenants", "partitions") else {}
+        situation = f"**{SITUATIONS[name]}**"
         for label, value in MEASUREMENTS[name](**options).items():
-            print(f"{name:11} {label:36} {value:8.1f}", flush=True)
-            rows.append((name, label, f"{value:,.1f}"))
+            print(f"{name:11} {label:56} {value:8.1f}", flush=True)
+            rows.append((situation, label, f"{value:,.1f}"))
+            situation = ""
     if args.write:
-        write_sections({"scale": format_table(("Case", "Figure", "Result"), rows)})
+        write_sections({"scale": format_table(("Situation", "Figure", "Result"), rows)})
