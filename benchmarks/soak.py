@@ -3,6 +3,9 @@
 One more worker is never replaced, so that a leak would show. The script fails if a job is missing, or if that worker or
 Redis grows by over a tenth from the second third of the run to the last. The machine need not be quiet.
 
+Each kind of key with an expiry is listed with its lifetime. A kind levels off once the run has lasted that long, and
+the script fails if it doesn't. Lifetimes of hours and days outlast the run: tests/stats/test_leveling.py has those.
+
 As on stock Celery, a restart can fail a chord: see docs/guarantees.md. That is printed, and is accepted only if the
 chord's result says so.
 """
@@ -40,6 +43,8 @@ NAMES = ()
 #: The second of a day at which the heavy tenants have published their backlogs.
 RUSH_HOUR = 12
 MAX_GROWTH = 1.1
+#: A kind of key may also grow by this many, since a few keys come and go by chance.
+SPARE_KEYS = 5
 COMMANDS = (
     "status",
     "pause --tenant Coil",
@@ -52,6 +57,8 @@ COMMANDS = (
 )
 
 Figures = dict[str, float]
+#: The seconds that each expiring key has left, by its kind.
+Lifetimes = dict[str, list[int]]
 
 
 def operate() -> None:
@@ -117,21 +124,24 @@ def read_sizes(server: RedisServer, worker: psutil.Process) -> Figures:
     }
 
 
-def measure(minutes: float, wheel: Path | None) -> list[Figures]:
-    """Return the sizes after each day. This needs a new process, because the app is configured when it is imported."""
+def measure(minutes: float, wheel: Path | None) -> tuple[list[Figures], list[Lifetimes]]:
+    """Return the sizes, and the lifetimes of the expiring keys, after each day.
+
+    This needs a new process, because the app is configured when it is imported.
+    """
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         if wheel:
             stack.enter_context(ZipFile(wheel)).extractall(folder / "wheel")
             sys.path.insert(0, str(folder / "wheel"))
             os.environ["PYTHONPATH"] = sys.path[0]
+        from tests.support.expiries import read_lifetimes
         from tests.support.redis_server import RedisServer  # This imports the package.
 
         server = stack.enter_context(closing(RedisServer(folder, keep=True)))
         os.environ.update(REDIS_URL=server.url, DATA_URL=stack.enter_context(run_redis(folder)))
-        stack.callback(
-            gc.collect
-        )  # The results of chords unsubscribe then, for which they need Redis.
+        # The results of chords unsubscribe then, for which they need Redis.
+        stack.callback(gc.collect)
         import saas
         from load import Fleet
 
@@ -144,18 +154,21 @@ def measure(minutes: float, wheel: Path | None) -> list[Figures]:
         events = {"deploy": fleet.deploy, "operator": operate, "restart": server.restart}
         calendar = itertools.cycle([*events, *["no event"] * 4])
         sizes: list[Figures] = []
+        lifetimes: list[Lifetimes] = []
         deadline = time.monotonic() + 60 * minutes
         while time.monotonic() < deadline or len(sizes) < len(events):
             name = next(calendar)
             # As on stock Celery, publishing would raise while Redis is down.
             jobs = run_day(fleet, events.get(name, lambda: None), is_outage=name == "restart")
             sizes.append(read_sizes(server, psutil.Process(oldest.process.pid)))
+            with Redis("127.0.0.1", server.port, db=1, decode_responses=True) as broker:
+                lifetimes.append(read_lifetimes(broker))
             figures = "; ".join(f"{label} {size:g}" for label, size in sizes[-1].items())
             print(
                 f"Day {len(sizes)}, {name}: all {jobs:,} jobs and pages have run; {figures}",
                 flush=True,
             )
-        return sizes
+        return sizes, lifetimes
 
 
 def summarize(sizes: Sequence[Figures]) -> dict[str, list[float]]:
@@ -180,9 +193,21 @@ def run(args: argparse.Namespace) -> None:
     if args.write:
         sys.exit("This benchmark has no table in the documentation")
     with ProcessPoolExecutor(1, get_context("spawn")) as executor:
-        medians = summarize(executor.submit(measure, args.minutes, args.wheel).result())
+        days, lifetimes = executor.submit(measure, args.minutes, args.wheel).result()
+    thirds = ("first third", "second third", "last third")
+    medians = summarize(days)
     rows = [(label, *(f"{size:,.1f}" for size in sizes)) for label, sizes in medians.items()]
-    print(format_table(("median", "first third", "second third", "last third"), rows))
-    for label, (_, middle, last) in medians.items():
-        if last > MAX_GROWTH * middle:
-            sys.exit(f"This keeps growing: {label}")
+    print(format_table(("median", *thirds), rows), end="\n\n")
+    growing = [label for label, (_, middle, last) in medians.items() if last > MAX_GROWTH * middle]
+
+    kinds = sorted({kind for day in lifetimes for kind in day})
+    counts = summarize([{kind: len(day.get(kind, ())) for kind in kinds} for day in lifetimes])
+    rows = []
+    for kind, (first, middle, last) in counts.items():
+        minutes = max(seconds for day in lifetimes for seconds in day.get(kind, ())) / 60
+        rows.append((kind, f"{minutes:,.0f}", f"{first:g}", f"{middle:g}", f"{last:g}"))
+        if minutes <= args.minutes / 3 and last > MAX_GROWTH * middle + SPARE_KEYS:
+            growing.append(kind)
+    print(format_table(("keys with an expiry", "lifetime, minutes", *thirds), rows))
+    if growing:
+        sys.exit(f"This keeps growing: {', '.join(growing)}")

@@ -200,9 +200,8 @@ def report_failure(
     disposal = Disposal.DELETE_ARGUMENTS if is_sensitive else Disposal.KEEP
     backend: Any = (task or app).backend
     state = backend.get_state(request.id) if stores_results(backend) else states.PENDING
-    owner = None
-    if state in states.READY_STATES:
-        owner = _find_result_owner(backend, request.id, report)
+    has_result = state in states.READY_STATES
+    owner = _find_result_owner(backend, request.id, report) if has_result else None
     if owner == "earlier job":
         state = states.PENDING
     # After an earlier attempt, a stored failure may be that attempt's own, with the errbacks still missing.

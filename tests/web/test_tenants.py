@@ -125,6 +125,7 @@ def test_the_figures_beside_a_chart_agree_with_it(
 @pytest.mark.parametrize("page", ["", "?period=24 h", "queue?name=jobs"])
 def test_the_leading_figures_show_the_last_minute(clock, client, send, make_worker, page):
     worker = make_worker(strategies_fair_share=True)
+    send("earlier", tenant="acme")
     worker.run_for(clock, 120, interval=30)
     send("a b c", "jobs", "fail", tenant="acme")
     send("hangs", "jobs", "work", 1, tenant="acme")
