@@ -76,11 +76,7 @@ def explain_backlog(backlog: Backlog) -> Explanation | None:
     if periods.usual and not (changes or long_runs or is_slow_to_start):
         return None
 
-    # The cause comes first, because the dashboard shows the first sentence in bold.
-    sentences = [
-        *_describe_causes(backlog, periods, changes, long_runs),
-        _describe_backlog(backlog),
-    ]
+    sentences = _describe_cause_and_size(backlog, periods, changes, long_runs)
     if long_runs:
         del results["slots"]  # Their number may be as usual, but the free ones are not.
     if periods.usual:
@@ -111,25 +107,35 @@ def _is_large(backlog: Backlog, periods: Periods) -> bool:
     return backlog.size * periods.since.seconds >= MIN_WAIT * ended
 
 
-def _describe_causes(
+def _describe_cause_and_size(
     backlog: Backlog, periods: Periods, changes: Sequence[Change], long_runs: Sequence[Run]
 ) -> list[str]:
-    """Return the sentences about the changes and the long jobs. The most telling one is first."""
-    messages = [change.message for change in changes]
+    """Return the sentences about the changes, the long jobs and the backlog's size.
+
+    The likeliest cause is first, because the dashboard shows the first sentence in bold.
+    """
+    moved = [change.message for change in changes]
+    size = _describe_backlog(backlog)
     if not long_runs:
-        return messages
+        return [*moved, size]
     held = _describe_long_runs(long_runs, backlog.slots.current)
-    if not (periods.usual and changes):
-        return [held, *messages]
-    largest = changes[0]
+    if not periods.usual:
+        # Without a history, a few long jobs may be normal. They are the cause only if they hold half of the slots.
+        if 2 * len(long_runs) >= backlog.slots.current:
+            return [held, *moved, size]
+        return [*moved, size, held]
     is_standstill = len(long_runs) >= backlog.slots.current
-    if is_standstill and largest.factor == "run times" and not (largest.workers or largest.tenants):
-        # While no job ends, the mean run time is only the age of those that hang.
+    if is_standstill and changes and _names_only_slow_tasks(changes[0]):
+        # While no job ends, the mean run time says only how long those jobs have hung.
         usual = [periods.get_usual_run_times(run.task).mean for run in long_runs]
         if known := [seconds for seconds in usual if seconds is not None]:
             held += f". They usually take {format_run_time(fmean(known))}"
-        return [held, *messages[1:]]
-    return [*messages, held]
+        return [held, *moved[1:], size]
+    return [*moved, held, size]
+
+
+def _names_only_slow_tasks(change: Change) -> bool:
+    return change.factor == "run times" and not (change.workers or change.tenants)
 
 
 def _describe_backlog(backlog: Backlog) -> str:
