@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import sys
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,8 +19,6 @@ from celery_strategies.upstream.app import has_config_source
 
 #: Short words often differ by one letter on purpose, as "us" and "uk" do. Those are not reported as typos.
 MIN_WORD_LENGTH = 4
-#: A static route maps the names or patterns of tasks to their options, as a dict or as pairs.
-STATIC_ROUTE = (Mapping, list, tuple)
 
 
 @register("app")
@@ -52,7 +50,7 @@ def check_queue_spelling(app: Celery, settings: Settings, _: object) -> Iterator
     Any other unknown queue may be that of another worker, and a router function may return any queue. Only ``doctor``
     can tell.
     """
-    if all(isinstance(route, STATIC_ROUTE) for route in _get_routes(app)):
+    if None not in _read_routes(app):
         yield from find_unknown_queues(app, settings, only_misspelt=True)
 
 
@@ -76,18 +74,26 @@ def find_unknown_queues(
 
 def get_named_queues(app: Celery) -> set[str]:
     """Return the queues that an app declares, or that its tasks or static routes name. A worker's include ``-Q``."""
-    routes = [dict(route) for route in _get_routes(app) if isinstance(route, STATIC_ROUTE)]
-    targets = [target for route in routes for target in route.values()]
+    targets = [target for route in _read_routes(app) if route for target in route.values()]
     targets = [target.get("queue") if isinstance(target, Mapping) else target for target in targets]
     targets += [getattr(task, "queue", None) for task in app.tasks.values()]
     names = (getattr(target, "name", target) for target in targets)
     return {*app.amqp.queues, *(name for name in names if isinstance(name, str))}
 
 
-def _get_routes(app: Celery) -> Sequence[object]:
-    """Return ``task_routes`` as a list of static routes and routers. Celery accepts a single one too."""
+def _read_routes(app: Celery) -> list[dict[object, object] | None]:
+    """Return each static route in ``task_routes`` as a dict. None stands for a router, or for a malformed route."""
     routes = app.conf.task_routes or ()
-    return routes if isinstance(routes, list | tuple) else [routes]
+    return [
+        _read_route(route) for route in (routes if isinstance(routes, list | tuple) else [routes])
+    ]
+
+
+def _read_route(route: object) -> dict[object, object] | None:
+    if isinstance(route, Mapping | list | tuple):
+        with suppress(TypeError, ValueError):  # Celery reports that when a job is published.
+            return dict(route)
+    return None
 
 
 def _get_queue_settings(settings: Settings) -> dict[str, Collection[str]]:

@@ -169,8 +169,9 @@ def test_a_worker_is_silent_about_the_queue_of_another(app, own, other):
         [{"resize": {"queue": "main"}}, {"send": {"queue": "mail"}}],
         ([("send*", {"queue": "mail"})],),
         [lambda name, *args, **kwargs: {"queue": "mail"}],
+        [("send*", {"queue": "mail"})],
     ],
-    ids=["dict", "dict of names", "list of dicts", "pairs", "router"],
+    ids=["dict", "dict of names", "list of dicts", "pairs", "router", "malformed"],
 )
 def test_a_worker_is_silent_about_a_similar_queue_that_has_a_route(app, routes):
     app.conf.update(task_routes=routes, strategies_single_active_consumer=["mail"])
