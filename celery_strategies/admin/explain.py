@@ -307,7 +307,8 @@ class _Explainer:
         problem = f"no worker with -P strategies consumes {self.queue.name}"
         option = f"-Q {shlex.quote(self.queue.name)}"
         if stopping := self.snapshot.get_stopping_workers(self.queue):
-            yield f"{problem}, and {format_names(stopping)} must finish stopping: wait, or start another with {option}"
+            advice = f"wait, or start a worker with {option} under another name"
+            yield f"{problem}, and {format_names(stopping)} must finish stopping: {advice}"
         else:
             yield f"{problem}: start one with {option}"
 

@@ -111,7 +111,7 @@ METRICS = {
         "Failed jobs that the retention has dropped.", ("queue",), CounterMetricFamily
     ),
     "expired_jobs_total": Metric(
-        "Jobs that a worker has discarded without running them, because they had expired.",
+        "Jobs that a worker has discarded because they had expired.",
         ("queue", "task"),
         CounterMetricFamily,
     ),

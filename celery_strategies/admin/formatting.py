@@ -33,6 +33,10 @@ HISTORY_HINT = (
     "Succeeded, cancelled and expired jobs are kept only if strategies_history is set, "
     "as in strategies_history = 1000."
 )
+#: The advice if jobs wait because their workers are stopping.
+STOPPING_HINT = (
+    "wait, or add workers under other names. Killing a stopping worker would interrupt its jobs"
+)
 
 #: The maximum number of jobs, queues, tasks, tenants or workers that a message lists.
 MAX_LISTED_NAMES = 3

@@ -113,7 +113,10 @@ def remove_effects(findings: Collection[Finding]) -> list[Finding]:
         if finding.check == "crowding":
             return finding.target["tenant"] in tenants
         # The server's own check says that it is full. The check that has a snapshot goes on to say with what.
-        return any(other.startswith(finding.message) for other in about_memory - {finding.message})
+        others = about_memory - {finding.message}
+        return finding.check == "memory" and any(
+            other.startswith(finding.message) for other in others
+        )
 
     return [finding for finding in findings if not is_explained(finding)]
 

@@ -24,6 +24,8 @@ EVICTIONS = {
     "allkeys": "evicts jobs",
     "volatile": "keeps its jobs, but forgets rates, back-offs, unique keys, and any results and chords",
 }
+#: Goes with each advice to end eviction.
+CACHE_CAUTION = "If this Redis is also a cache, move the cache first, or it will fill Redis"
 OUT_OF_MEMORY = Finding(
     "memory",
     "Redis is out of memory and refuses new jobs",
@@ -53,7 +55,7 @@ def check_server(store: Store) -> Iterator[Finding]:
         loses_jobs = info.get("maxmemory") != "0" and policy.startswith("allkeys")
         if loses_jobs and (evicted := int(info.get("evicted_keys", 0))):
             message += f". Its count of evicted keys is {evicted:,}, so jobs may already be lost"
-        hint = "set it to noeviction. If this Redis is also a cache, move the cache first, or it will fill Redis"
+        hint = f"set it to noeviction. {CACHE_CAUTION}"
         yield Finding("eviction", message, hint, is_error=loses_jobs)
     if "err" in (info.get("rdb_last_bgsave_status"), info.get("aof_last_write_status")):
         yield Finding("disk", "Redis cannot write to disk", "free disk space; see the Redis log")

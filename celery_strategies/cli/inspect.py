@@ -49,7 +49,7 @@ def status(client: Client, watch: bool, as_json: bool) -> None:
 
     Wait is the age of the oldest waiting job, also if it waits for a limit. Throughput, attempts, rates, run
     times and expired jobs cover the last five minutes. "-" means unknown, or that there is nothing to compute the
-    figure from. Of over ten queues, the idle ones are summed up in a line. --json has all of them.
+    figure from. If there are more than ten queues, the idle ones share one line. --json has all of them.
     """
     checker = Checker(client.app)
     while True:
@@ -118,7 +118,10 @@ def _print_queues(snapshot: Snapshot) -> None:
         print_table(("queue", *states, "wait", "consumers", *ACTIVITY_HEADERS, ""), rows)
     if idle:
         line = f"{format_count(len(idle), 'idle queue')}: {format_names(idle_names)}."
-        if unserved := [queue.name for queue in idle if not queue.consumers]:
+        unserved = [queue.name for queue in idle if not queue.consumers]
+        if unserved == idle_names:
+            line += " None has a consumer."
+        elif unserved:
             line += f" Without a consumer: {format_names(unserved)}."
         print_line(line)
 

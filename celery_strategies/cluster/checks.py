@@ -75,6 +75,7 @@ def _check_shards(
             if free := [shard for shard in shards if not names_by_primary.get(shard)]:
                 better = _find_name(cluster, renamed, free[0])
                 hint = f"move hash slot {slot} of {renamed} to {free[0]}, or rename the partition to {better}"
+                hint += " and drain the old one"
             message = (
                 f"the partitions {', '.join(names)} share the shard {primary}, and so one CPU core"
             )

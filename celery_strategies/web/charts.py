@@ -198,10 +198,11 @@ class Charts:
         return self._draw("rate", ended, arrived, failed, retried)
 
     def _get_arrival_rate(self, step: UsageByTenant) -> float:
-        """Return the starts plus the growth of the backlog, per second. Retries arrive too."""
+        """Return the starts, the expired jobs and the growth of the backlog, per second. Retries arrive too."""
         before = self._backlogs.get(step.start, self._backlog_before)
         growth = self._backlogs.get(step.end, before) - before
-        return max(0, step.total.starts + growth) / max(1, step.seconds)
+        left = step.total.starts + _get_stats(None, step).expired
+        return max(0, left + growth) / max(1, step.seconds)
 
     def draw_run_times(self) -> dict[str, object] | None:
         """Return the chart of the mean run time of the attempts that have ended."""

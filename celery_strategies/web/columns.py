@@ -24,7 +24,7 @@ DEFINITIONS = {
     "failed": "Jobs that are kept after their last attempt has failed, or because no worker could run them.",
     "succeeded": "The newest jobs that have succeeded, as many as strategies_history keeps. Not a total.",
     "cancelled": "The newest jobs that were cancelled or revoked. They are kept together with the succeeded ones.",
-    "expired": "Jobs that a worker has discarded because their expires had passed. A task's figure counts all of "
+    "expired": "Jobs that a worker has discarded because they had expired. A task's figure counts all of "
     "them. The list of jobs has only the newest, which are kept together with the succeeded ones.",
     "backlog": "The waiting, throttled and paused jobs.",
     "wait": "The age of the oldest waiting job, from its publication, ETA or yield. It may wait for a slot or "

@@ -366,7 +366,10 @@ def test_a_stopping_worker_is_no_consumer_and_allows_a_rollback(
     job = publish("a")
     fake_worker("old", stopping=True, consumer_priority=1)
     assert list(reasons(job)) == ["workers"]
-    assert "old must finish stopping: wait, or start another" in reasons(job)["workers"]
+    assert (
+        "old must finish stopping: wait, or start a worker with -Q jobs under"
+        in reasons(job)["workers"]
+    )
     assert "Stock workers can now see all jobs" in command("rollback --queue jobs")
     fake_worker("new")
     assert reasons(job) == {"slots": "the job is next, and runs in the first free slot"}

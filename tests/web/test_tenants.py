@@ -140,6 +140,18 @@ def test_the_leading_figures_show_the_last_minute(clock, client, send, make_work
     assert "Throughput 0/m in the last minute Failure rate -" in text
 
 
+def test_a_queue_whose_jobs_all_expire_does_not_look_idle(clock, client, send, make_worker):
+    worker = make_worker()
+    send("a b c", expires=1)
+    clock.advance(5)
+    worker.run_for(clock, 20, interval=10)
+    assert "Retry rate - Expired 3 Failed 0" in client.read("queue?name=jobs")
+    assert "work 0 3 0/m" in client.read("tasks")
+    charts = re.findall("data-chart='(.*?)'", client.get("queue?name=jobs").text)
+    ended, arrived, *_ = json.loads(charts[1])["lines"]
+    assert (ended["overall"], arrived["overall"]) == ("0/m", "9.0/m")
+
+
 def test_a_tenant_is_listed_once_for_all_its_queues(
     clock, client, store, send_for_tenants, fake_worker
 ):

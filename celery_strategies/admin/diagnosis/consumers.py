@@ -5,8 +5,8 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
-from celery_strategies.admin.diagnosis.factors.slots import STOPPING_HINT
 from celery_strategies.admin.formatting import (
+    STOPPING_HINT,
     build_command,
     format_count,
     format_names,

@@ -266,4 +266,4 @@ def describe_retries(outcomes: Outcomes, storms: Mapping[str, Tally], error: str
     message += (
         f": {stats.retried:,} of {stats.attempts:,} attempts {_format_period(outcomes, since)}"
     )
-    return message if stats.finished else f"{message}, and no job has ended"
+    return message if stats.finished_or_expired else f"{message}, and no job has ended"

@@ -88,14 +88,21 @@ def check_expired_jobs(snapshot: Snapshot) -> Iterator[Finding]:
     seconds = snapshot.now - min(tally.since for tally in tasks.values())
     names = sorted(tasks, key=lambda task: -tasks[task].hits)
     message = (
-        f"{format_count(count)} expired without running in the last "
-        f"{format_duration(max(1, seconds), decimals=0)}, in {format_subjects('task', names)}"
+        f"{format_count(count)} of {format_subjects('task', names)} expired in the last "
+        f"{format_duration(max(1, seconds), decimals=0)}, and were discarded"
     )
+    queues = [
+        queue for queue in snapshot.queues.values() if queue.usage.tasks.keys() & tasks.keys()
+    ]
+    wait, name = max((queue.wait.seconds if queue.wait else 0, queue.name) for queue in queues)
+    if wait >= 1:
+        message += f". Jobs in queue {name} now wait for up to {format_duration(wait, decimals=0)}"
     hint = (
-        "compare their `expires` with the queue's wait. If they have not waited that long, "
-        "check how the producer computes it, and its clock and time zone"
+        "compare their option expires with the queue's wait, and with any countdown, retry delay or pause. "
+        "If none is that long, check the producer's clock and time zone"
     )
-    yield Finding.warning("expired", message, hint).affecting(count)
+    # Without a number of jobs, this comes after a backlog or a pause, which may well be its cause.
+    yield Finding.warning("expired", message, hint)
 
 
 def _read_jobs(reader: MessageReader, queue: Queue, state: JobState) -> list[Job]:

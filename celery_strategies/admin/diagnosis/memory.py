@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from statistics import fmean
 
 from celery import Celery
@@ -17,12 +18,18 @@ from celery_strategies.broker.models import RecordState
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.checks.registry import Finding, register
-from celery_strategies.checks.server import OUT_OF_MEMORY, Poll, get_memory_share
+from celery_strategies.checks.server import CACHE_CAUTION, OUT_OF_MEMORY, Poll, get_memory_share
 from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import Settings
 
-#: A backlog is blamed for a nearly full server if it takes this part of the used memory.
+#: The largest backlog of a nearly full server is named if all waiting jobs take this share of the used memory.
 MIN_BACKLOG_SHARE = 0.1
+#: Cancelling that backlog is suggested only if it takes this share by itself. Otherwise Redis would stay nearly full.
+MIN_CANCELLED_SHARE = 0.25
+OTHER_DATA_HINT = (
+    "raise maxmemory, or find the other data with `redis-cli --memkeys`. "
+    "For results, lower result_expires"
+)
 #: The suggested ``strategies_max_backlog`` lets a tenant take at most these shares of ``maxmemory``, and of the backlog
 #: that has filled Redis. Several tenants can flood at once, and other data needs room too.
 SUGGESTED_MEMORY_SHARE = 0.1
@@ -42,31 +49,48 @@ def check_full_server(
     is_full = share > 1
     state = OUT_OF_MEMORY.message if is_full else f"Redis is {100 * share:.0f} % full"
     state += f" ({maxmemory / 10**6:,.0f} MB)"
+    finding = _explain_memory(app, settings, store, snapshot, min(1, share) * maxmemory, maxmemory)
+    yield replace(finding, message=f"{state}, and {finding.message}", is_error=is_full)
+
+
+def _explain_memory(
+    app: Celery,
+    settings: Settings,
+    store: PartitionStore,
+    snapshot: Snapshot,
+    used: float,
+    maxmemory: int,
+) -> Finding:
+    """Say what takes the *used* bytes. Suggest a cancel only if it would make room, and no missing worker would."""
     sizes = {name: _estimate_bytes(store, queue) for name, queue in snapshot.queues.items()}
-    if sum(sizes.values()) >= MIN_BACKLOG_SHARE * min(1, share) * maxmemory:
-        queue = snapshot.queues[max(sizes, key=sizes.__getitem__)]
-        tenant, count = _find_largest_backlog(store, queue)
-        backlog = f"about {format_count(count)} of {tenant}" if tenant else format_count(count)
-        message = (
-            f"{state}, and its largest backlog is {backlog} in {queue.name}. "
-            "Raise maxmemory if you can, because cancelling those jobs cannot be undone"
+    if (total := sum(sizes.values())) < MIN_BACKLOG_SHARE * used:
+        return Finding("memory", "little of that is waiting jobs", OTHER_DATA_HINT)
+    queue = snapshot.queues[max(sizes, key=sizes.__getitem__)]
+    tenant, count = _find_largest_backlog(store, queue)
+    jobs = f"about {format_count(count)} of {tenant}" if tenant else format_count(count)
+    backlog = f"its largest backlog is {jobs} in {queue.name}"
+    job_bytes = sizes[queue.name] / _count_waiting(queue)
+
+    if sizes[queue.name] >= MIN_CANCELLED_SHARE * used and not queue.consumers:
+        hint = f"raise maxmemory, or let a worker run the jobs: {queue.name} has none with -P strategies"
+        return Finding("memory", backlog, hint)
+    if count * job_bytes < MIN_CANCELLED_SHARE * used:
+        message = f"{backlog}. All waiting jobs together take about {total / 10**6:,.1f} MB"
+        if 2 * total < used:
+            return Finding("memory", message, OTHER_DATA_HINT)
+        return Finding("memory", message, "raise maxmemory until the backlogs have run")
+
+    message = (
+        f"{backlog}. Raise maxmemory if you can, because cancelling those jobs cannot be undone"
+    )
+    hint = build_command("jobs cancel", queue=queue.name, tenant=tenant)
+    config: tuple[str, ...] = ()
+    if tenant and not queue.options.ordered:  # The setting does not apply to groups.
+        number = min(
+            SUGGESTED_MEMORY_SHARE * maxmemory / job_bytes, SUGGESTED_BACKLOG_SHARE * count
         )
-        hint = build_command("jobs cancel", queue=queue.name, tenant=tenant)
-        config: tuple[str, ...] = ()
-        if tenant and not queue.options.ordered:  # The setting does not apply to groups.
-            job_bytes = sizes[queue.name] / _count_waiting(queue)
-            number = min(
-                SUGGESTED_MEMORY_SHARE * maxmemory / job_bytes, SUGGESTED_BACKLOG_SHARE * count
-            )
-            config = _suggest_max_backlog(app, settings, queue.name, max(1, int(number)))
-        yield Finding(
-            "memory", message, hint, is_error=is_full, config=config, jobs=_count_waiting(queue)
-        )
-    else:
-        hint = "raise maxmemory, or find the other data with `redis-cli --memkeys`. For results, lower result_expires"
-        yield Finding(
-            "memory", f"{state}, and little of that is waiting jobs", hint, is_error=is_full
-        )
+        config = _suggest_max_backlog(app, settings, queue.name, max(1, int(number)))
+    return Finding("memory", message, hint, config=config, jobs=_count_waiting(queue))
 
 
 def _estimate_bytes(store: PartitionStore, queue: Queue) -> int:
@@ -112,6 +136,5 @@ def check_lost_jobs(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Itera
     """Report the jobs of which workers have found only the reference, until a day after the last one."""
     for queue, count in queries.count_lost(store, snapshot.queues).items():
         message = f"{queue} has lost {format_count(count)}, because keys were evicted or deleted"
-        yield Finding(
-            "keys", message, "set maxmemory-policy to noeviction, and publish the jobs again"
-        )
+        hint = f"publish the jobs again, and set maxmemory-policy to noeviction. {CACHE_CAUTION}"
+        yield Finding("keys", message, hint)

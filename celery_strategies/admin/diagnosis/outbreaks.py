@@ -19,11 +19,13 @@ Scope = Literal["task", "worker", "all"]
 
 #: Jobs are failing from this rate on, and from twice the usual one. The alert ``CeleryHighFailureRate`` has the same.
 MIN_FAILURE_RATE = 0.1
-#: Any app may fail this often.
-MIN_USUAL_FAILURE_RATE = 0.03
+#: In any app, jobs may fail or expire this often.
+MIN_USUAL_RATE = 0.03
 #: Higher rates never count as usual. Otherwise a long incident would become the usual value.
 MAX_USUAL_FAILURE_RATE = 0.15
 MAX_USUAL_RETRY_RATE = 0.8
+#: A periodic task may skip many runs on purpose. Twice this rate is still reached if all jobs expire.
+MAX_USUAL_EXPIRY_RATE = 0.45
 #: A task's history gives a usual rate only if it has this many times as many attempts as the last five minutes.
 MIN_HISTORY_RATIO = 10
 #: A retry storm has at least this many retries.
@@ -142,9 +144,7 @@ def _accumulate(parts: Sequence[Tally], now: float) -> tuple[list[Tally], Tally]
 
 def find_outbreaks(outcomes: Outcomes) -> list[Outbreak]:
     """Return the tasks and workers whose jobs are failing unusually often. All jobs together are checked too."""
-    usual_rates = {
-        task: _get_usual_rate(outcomes, task, "failed", "finished") for task in outcomes.tasks
-    }
+    usual_rates = {task: _get_usual_failure_rate(outcomes, task) for task in outcomes.tasks}
     parts = defaultdict[tuple[Scope, str], list[Tally]](list)
     for interval in outcomes:
         finished = expected = 0.0
@@ -177,7 +177,7 @@ def find_expiring_tasks(outcomes: Outcomes) -> dict[str, Tally]:
     for interval in outcomes:
         for task, stats in interval.tasks.items():
             jobs = stats.finished_or_expired
-            rate = _get_usual_rate(outcomes, task, "expired", "finished_or_expired")
+            rate = _get_usual_expiry_rate(outcomes, task)
             parts[task].append(Tally(interval.start, jobs, stats.expired, rate * jobs))
     found = {task: rise for task, own in parts.items() if (rise := _find_rise(own, outcomes.now))}
     if found or not parts:
@@ -196,10 +196,14 @@ def _find_rise(parts: Sequence[Tally], now: float) -> Tally | None:
     return clearest if clearest.deviations >= MIN_DEVIATIONS and latest.is_high else None
 
 
-def _get_usual_rate(outcomes: Outcomes, task: str, counter: str, of: str) -> float:
-    """Return how often a task's jobs usually fail or expire, within the bounds of what can count as usual."""
-    rate = outcomes.get_earlier_rate(task, counter, of)
-    return min(MAX_USUAL_FAILURE_RATE, max(MIN_USUAL_FAILURE_RATE, rate))
+def _get_usual_failure_rate(outcomes: Outcomes, task: str) -> float:
+    rate = outcomes.get_earlier_rate(task, "failed", "finished")
+    return min(MAX_USUAL_FAILURE_RATE, max(MIN_USUAL_RATE, rate))
+
+
+def _get_usual_expiry_rate(outcomes: Outcomes, task: str) -> float:
+    rate = outcomes.get_earlier_rate(task, "expired", "finished_or_expired")
+    return min(MAX_USUAL_EXPIRY_RATE, max(MIN_USUAL_RATE, rate))
 
 
 def find_retry_storms(outcomes: Outcomes) -> dict[str, Tally]:

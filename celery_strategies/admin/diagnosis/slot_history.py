@@ -20,6 +20,8 @@ from celery_strategies.stats.models import UsageByTenant, WorkerUsage
 MAX_SILENCE = 1 / 3
 #: A shorter silence may be a slow network, in seconds.
 MIN_SILENCE = 10
+#: In a deploy, the new workers start at most this many seconds before the old ones stop.
+MAX_OVERLAP = 600
 
 
 class Span(NamedTuple):
@@ -123,18 +125,19 @@ class SlotHistory:
         return 0
 
     def find_loss(self, slots: int) -> Loss:
-        """Return how the number of slots has fallen below *slots*. It must have had exactly that value at some time."""
-        ends = [(end, count) for (_, count), (end, _) in pairwise(self._steps)]
-        time = max(end for end, count in ends if count >= slots)
-        # A deploy may have started new workers before it stopped the old ones. That raised the number at first.
-        last_usual = max(end for end, count in ends if count == slots)
-        current = self._get_workers(math.inf)
-        gone = self._get_workers(time) - current
-        return Loss(time, sorted(gone), sorted(current - self._get_workers(last_usual)))
-
-    def _get_workers(self, time: float) -> set[str]:
-        """Return the names of the workers that took jobs until a time."""
-        return {span.worker for span in self._spans if span.start < time <= span.end}
+        """Return how the number of slots has fallen below *slots*. There must have been that many at some time."""
+        time = max(end for (_, count), (end, _) in pairwise(self._steps) if count >= slots)
+        current = {span.worker for span in self._spans if span.end == math.inf}
+        gone = {span.worker for span in self._spans if span.start < time <= span.end} - current
+        started_at: dict[str, float] = {}
+        for span in self._spans:
+            started_at[span.worker] = min(span.start, started_at.get(span.worker, math.inf))
+        # A deploy may start the new workers first. So a worker is new if its start is closer to the loss than to the
+        # start of the workers that have gone. Workers that were started together with those are not new.
+        halfway = (max((started_at[name] for name in gone), default=time) + time) / 2
+        earliest = max(halfway, time - MAX_OVERLAP)
+        new = [name for name in current if started_at[name] > earliest]
+        return Loss(time, sorted(gone), sorted(new))
 
     def _measure(self, start: float, end: float) -> Iterator[tuple[int, float]]:
         """Yield each number of slots in a period, with the seconds for which it has lasted."""

@@ -92,8 +92,7 @@ class Throttle:
     def is_used_up(self) -> bool:
         """Whether the main tenant keeps another tenant, or jobs without one, waiting."""
         main = self.main_tenant
-        others = (wait for tenant, wait in self.waits.items() if tenant != main)
-        return bool(main) and max(others, default=0) >= MIN_DELAY
+        return main is not None and self._delays_others(main)
 
     @property
     def is_stuck(self) -> bool:
@@ -123,8 +122,13 @@ class Throttle:
             return self.delay >= (MIN_DELAY if is_costly else LONG_DELAY)
         if self.target.tenant or self.has_key:
             return False
-        has_one_tenant = len(self.waits) == 1 and None not in self.waits
-        return self.delay >= LONG_DELAY and (self.is_stuck or not has_one_tenant)
+        [(largest, _)] = self.jobs_by_tenant.most_common(1)
+        delays_one_tenant = largest is not None and not self._delays_others(largest)
+        return self.delay >= LONG_DELAY and (self.is_stuck or not delays_one_tenant)
+
+    def _delays_others(self, tenant: str) -> bool:
+        """Return whether another tenant, or jobs without one, have waited for longer than their turn may take."""
+        return any(wait >= MIN_DELAY for other, wait in self.waits.items() if other != tenant)
 
 
 def find_throttles(snapshot: Snapshot) -> list[Throttle]:
@@ -202,10 +206,12 @@ def _describe(snapshot: Snapshot, throttle: Throttle) -> str:
     limit, target = throttle.limit, throttle.target
     jobs = format_count(throttle.jobs)
     if throttle.main_tenant and throttle.is_used_up and not limit.is_overridden:
-        return (
+        message = (
             f"{truncate_line(throttle.main_tenant)} uses up the limit {limit.name}: {jobs} of "
             f"{format_count(len(throttle.waits), 'tenant')} waiting, for up to {format_duration(throttle.wait)}"
         )
+        holders = _describe_holders(throttle)
+        return f"{message}. The limit is {holders}" if holders else message
     subject = target.task or target.describe(is_limit=True)
     if target.tenant == ALL_TENANTS:
         tenants = format_names([truncate_line(name) for name in throttle.waits if name])

@@ -45,6 +45,7 @@ class Fleet:
         self._tenants = itertools.cycle(TENANTS)
         self._running_on = None
         self.jobs_per_second = 2
+        self.expires = None
         self.workers = []
         for _ in range(3):
             self.start_worker()
@@ -56,22 +57,26 @@ class Fleet:
     def run(self, seconds: int) -> None:
         for _ in range(seconds):
             for task in (self.mail, self.sync) * self.jobs_per_second:
-                task.delay(next(self._tenants))
+                task.apply_async([next(self._tenants)], expires=self.expires)
             self.workers.append(self.workers.pop(0))  # Each in turn is the first to fetch.
             for slot in range(3):
                 for worker in self.workers:
-                    if slot not in worker.busy_slots and not worker.context.table.worker.stopping:
-                        self._running_on = worker.name
-                        worker.step(slot)
+                    self._fill(worker, slot)
             self.clock.advance(1)
             for worker in self.workers:
                 for slot, request in worker.requests.items():
                     run_time = self.get_run_time(worker.name, request.name, request.args[0])
                     if worker.slots[slot].delivery.run_time >= run_time:
                         worker.finish(slot)
-                        self._running_on = worker.name
-                        worker.step(slot)
+                        self._fill(worker, slot)
                 worker.run_sidecar()
+
+    def _fill(self, worker, slot: int) -> None:
+        """Let a slot fetch until it runs a job or finds none. An expired job takes no time."""
+        self._running_on = worker.name
+        while slot not in worker.busy_slots and not worker.context.table.worker.stopping:
+            if not worker.step(slot):
+                break
 
     def look(self) -> list[str]:
         """Return the findings of `status`, each with its hint."""
@@ -130,22 +135,24 @@ def test_workers_that_are_still_stopping_are_not_to_be_started(fleet):
     assert "-> wait, or add workers under other names" in finding
 
 
-@pytest.mark.parametrize("overlaps", [True, False])
-def test_workers_that_were_replaced_by_too_few_are_not_to_be_started(fleet, overlaps):
+@pytest.mark.parametrize(("overlap", "interval"), [(0, 0), (5, 0), (5, 1), (30, 0)])
+def test_workers_that_were_replaced_by_too_few_are_not_to_be_started(fleet, overlap, interval):
+    fleet.run(30)
     old = list(fleet.workers)
-    if overlaps:
+    if overlap:
         new = fleet.start_worker()
-        fleet.run(5)
+        fleet.run(overlap)
     for worker in old:
         fleet.workers.remove(worker)
         worker.stop()
-    if not overlaps:
+        fleet.run(interval)
+    if not overlap:
         fleet.clock.advance(1)
         new = fleet.start_worker()
     fleet.run(50)
     [finding] = fleet.look()
     assert f"Only worker {new.name} has been added" in finding
-    assert finding.endswith("until there are 9 slots again")
+    assert "-> add more workers like the new ones" in finding
 
 
 def test_workers_that_run_but_have_left_the_queues_are_not_to_be_started(fleet):
@@ -154,6 +161,20 @@ def test_workers_that_run_but_have_left_the_queues_are_not_to_be_started(fleet):
             worker.control("cancel_consumer", queue=queue)
     fleet.run(50)
     assert "-> check the queues and the consumer priority of workers" in fleet.look()[0]
+
+
+def test_jobs_that_expire_in_a_backlog_are_reported_after_its_cause(fleet):
+    fleet.expires = 15
+    while fleet.workers[1:]:
+        fleet.workers.pop().stop()
+    fleet.jobs_per_second = 3
+    fleet.run(70)
+    backlog, expired = fleet.look()
+    assert backlog.startswith("backlog: Slots are down from 9 to 3")
+    assert "Arrivals are up" in backlog
+    assert re.match(
+        r"expired: .* were discarded\. Jobs in queue \w+ now wait for up to 1\d s", expired
+    )
 
 
 def test_a_slow_database_is_no_reason_for_more_workers(fleet):

@@ -426,12 +426,16 @@ def test_a_long_backlog_at_a_rate_is_reported_only_if_it_delays_another_tenant(
     assert len(findings) == is_reported
 
 
-def test_a_tenant_that_has_only_just_begun_to_wait_is_not_harmed_yet(fleet):
-    limit = TaskLimit("api", LimitRule(1))
-    throttle(fleet, limit, "acme acme")
+@pytest.mark.parametrize("rule", [LimitRule(1), HOURLY], ids=["concurrency", "long backlog"])
+def test_a_tenant_that_has_only_just_begun_to_wait_is_not_harmed_yet(fleet, rule):
+    limit = TaskLimit("api", rule)
+    throttle(fleet, limit, "acme acme acme")
     fleet.enqueue("bolt")
-    fleet.worker.acquire(fleet.worker.fetch(1), limit)
+    fleet.worker.acquire(fleet.worker.fetch(3), limit)
     assert list(check_throttles(collect_snapshot(fleet.app, fleet.store))) == []
+    fleet.clock.advance(20)
+    [finding] = check_throttles(collect_snapshot(fleet.app, fleet.store))
+    assert finding.message.endswith("have run for at least 40.0 s") == (rule != HOURLY)
 
 
 def test_a_limit_that_hanging_jobs_fill_is_not_to_be_raised(fleet, fake_worker):

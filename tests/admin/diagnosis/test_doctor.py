@@ -162,6 +162,43 @@ def test_a_redis_that_results_have_filled_needs_no_more_workers(app, start_redis
     assert not [line for line in rest if "memory" in line]
 
 
+def test_a_small_backlog_is_not_to_be_cancelled_if_results_have_filled_redis(
+    app, start_redis, send, make_worker
+):
+    server = start_redis()
+    app.conf.broker_url = server.url
+    make_worker()
+    send("a " * 800)
+    server.client.mset({f"celery-task-meta-{number}": "x" * 50_000 for number in range(100)})
+    server.client.config_set("maxmemory", 5_000_000)
+    [finding] = [each for each in run_checks(app) if each.check == "memory"]
+    assert "its largest backlog is 800 jobs in jobs. All waiting jobs together" in finding.message
+    assert "result_expires" in finding.hint
+
+
+def test_a_backlog_that_lacks_only_a_worker_is_not_to_be_cancelled(app, start_redis, send):
+    server = start_redis()
+    app.conf.broker_url = server.url
+    send("a b c")
+    server.client.config_set("maxmemory", 1)
+    consumers, memory = run_checks(app)
+    assert (consumers.check, memory.check) == ("consumers", "memory")
+    assert memory.hint.startswith("raise maxmemory, or let a worker run the jobs")
+
+
+def test_no_tenant_is_to_be_cancelled_if_the_backlogs_of_many_fill_redis(
+    app, start_redis, send, make_worker
+):
+    server = start_redis()
+    app.conf.broker_url = server.url
+    make_worker(strategies_fair_share=True).drain()
+    for number in range(10):
+        send("a " * 10, tenant=f"tenant{number}")
+    server.client.config_set("maxmemory", 100_000)
+    [finding] = [each for each in run_checks(app) if each.check == "memory"]
+    assert finding.hint == "raise maxmemory until the backlogs have run"
+
+
 def test_the_permission_check_leaves_no_keys_in_a_full_redis(doctor, app, start_redis):
     server = start_redis("--maxmemory", "1")
     app.conf.broker_url = server.url

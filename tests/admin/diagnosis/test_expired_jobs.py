@@ -57,7 +57,8 @@ def test_status_shows_a_task_whose_jobs_all_expire(make_worker, send, send_expir
     worker.run_for(clock, 10)
     output = command("status")
     assert re.match(
-        r"WARN  expired: 20 jobs expired without running in the last \d+ s, in task work\n", output
+        r"WARN  expired: 20 jobs of task work expired in the last \d+ s, and were discarded\n",
+        output,
     )
     assert re.search(r"(?m)^jobs .* 20 jobs expired$", output)
     assert re.search(r"(?m)^work .* 20 jobs expired$", output)
@@ -68,6 +69,18 @@ def test_status_shows_a_task_whose_jobs_all_expire(make_worker, send, send_expir
     assert "WARN" not in command("status")
 
 
+def test_a_queue_that_runs_nothing_is_reported_for_as_long_as_its_jobs_expire(
+    make_worker, send_expired, command, clock, monkeypatch
+):
+    """No job starts, so only the updates for idle queues date the counts. Those follow the real time."""
+    monkeypatch.setattr("celery_strategies.stats.updater.IDLE_UPDATE_INTERVAL", 0)
+    worker = make_worker()
+    for _ in range(10):
+        send_expired(10)
+        worker.run_for(clock, 60, 20)
+    assert re.match(r"WARN  expired: [45]0 jobs of task work expired", command("status"))
+
+
 def build_outcomes(recent: dict[str, Stats], earlier: Stats | None = None) -> Outcomes:
     totals = {task: Stats.add_up([stats, earlier or Stats()]) for task, stats in recent.items()}
     return Outcomes(60, {"jobs": [UsageByTenant(start=0, end=60, tasks=recent)]}, totals)
@@ -75,7 +88,14 @@ def build_outcomes(recent: dict[str, Stats], earlier: Stats | None = None) -> Ou
 
 @pytest.mark.parametrize(
     ("earlier_percent", "recent_percent", "is_reported"),
-    [(0, 5, False), (0, 14, True), (12, 14, False), (12, 40, True), (100, 100, True)],
+    [
+        (0, 5, False),
+        (0, 14, True),
+        (12, 14, False),
+        (12, 40, True),
+        (60, 60, False),
+        (100, 100, True),
+    ],
 )
 def test_jobs_must_expire_twice_as_often_as_usual(earlier_percent, recent_percent, is_reported):
     earlier = Stats(succeeded=100 * (100 - earlier_percent), expired=100 * earlier_percent)

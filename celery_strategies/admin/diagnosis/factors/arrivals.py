@@ -1,6 +1,6 @@
 """Compare the jobs that have arrived since a backlog began with the usual rate.
 
-Producers count nothing. A job has arrived if it has since been run, or if it is waiting now.
+Producers count nothing. A job has arrived if it has since run or expired, or if it is waiting now.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ def compare_arrivals(backlog: Backlog, periods: Periods) -> Change | NoChange:
         flood = _find_only_source(periods, of_tenants) or _find_burst(backlog)
         is_large = backlog.size >= FLOOD_JOBS_PER_SLOT * backlog.slots.current
         return flood if flood and is_large else NoChange.UNCLEAR
-    of_tasks = _count_attempts(periods.since)
+    of_tasks = _count_jobs_by_task(periods.since)
     of_tasks += _extrapolate(Counter((job.queue, job.task) for job in backlog.sample), weight)
     of_tasks.update(
         (run.queue, run.task) for run in backlog.runs if run.age < periods.since.seconds
     )
 
     scale = periods.since.seconds / periods.usual.seconds
-    by_task = _pair(of_tasks, _count_attempts(periods.usual), scale)
+    by_task = _pair(of_tasks, _count_jobs_by_task(periods.usual), scale)
     by_tenant = _pair(of_tenants, _count_starts(periods.usual), scale)
     work = _weigh(by_task, lambda _, task: periods.get_cost(task or ""))
     rise = Comparison.add_up(work.values()).rise
@@ -137,10 +137,11 @@ def _find_burst(backlog: Backlog) -> Change | None:
     )
 
 
-def _count_attempts(period: Period) -> Counter[Key]:
+def _count_jobs_by_task(period: Period) -> Counter[Key]:
     counts = Counter[Key]()
     for queue, usage in period.queues.items():
-        counts.update({(queue, task): stats.attempts for task, stats in usage.tasks.items()})
+        for task, stats in usage.tasks.items():
+            counts[queue, task] += stats.attempts + stats.expired
     return counts
 
 

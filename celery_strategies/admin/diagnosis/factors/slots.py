@@ -12,6 +12,7 @@ from celery_strategies.admin.diagnosis.factors.periods import (
     Periods,
 )
 from celery_strategies.admin.formatting import (
+    STOPPING_HINT,
     format_count,
     format_duration,
     format_subjects,
@@ -22,9 +23,6 @@ from celery_strategies.admin.formatting import (
 MAX_REMAINDER = 0.8
 #: A loss of slots is recent if it came at most this many seconds before the backlog began.
 RECENT_SECONDS = 60
-STOPPING_HINT = (
-    "wait, or add workers under other names. Killing a stopping worker would interrupt its jobs"
-)
 
 
 def compare_slots(backlog: Backlog, periods: Periods, other_ratio: float) -> Change | NoChange:
@@ -82,7 +80,7 @@ def _describe_loss(backlog: Backlog, usual: int) -> Change:
     if left and loss.new:
         verb = "has" if len(loss.new) == 1 else "have"
         message += f". Only {format_subjects('worker', loss.new)} {verb} been added"
-        hint = f"add workers, or raise their --concurrency, until there are {usual:,} slots again"
+        hint = "add more workers like the new ones, or raise their --concurrency"
     elif exited:
         others = "another" if len(exited) == 1 else "others"
         hint = f"start {format_subjects('worker', exited)} again, or add {others}"
