@@ -91,18 +91,18 @@ def check_expired_jobs(snapshot: Snapshot) -> Iterator[Finding]:
         f"{format_count(count)} of {format_subjects('task', names)} expired in the last "
         f"{format_duration(max(1, seconds), decimals=0)}, and were discarded"
     )
-    queues = [
-        queue for queue in snapshot.queues.values() if queue.usage.tasks.keys() & tasks.keys()
-    ]
-    wait, name = max((queue.wait.seconds if queue.wait else 0, queue.name) for queue in queues)
-    if wait >= 1:
+    queues = [queue for queue in snapshot.queues.values() if queue.activity.expired]
+    wait, name = max(
+        ((queue.wait.seconds, queue.name) for queue in queues if queue.wait), default=(0, "")
+    )
+    if has_backlog := wait >= 1:
         message += f". Jobs in queue {name} now wait for up to {format_duration(wait, decimals=0)}"
     hint = (
         "compare their option expires with the queue's wait, and with any countdown, retry delay or pause. "
         "If none is that long, check the producer's clock and time zone"
     )
-    # Without a number of jobs, this comes after a backlog or a pause, which may well be its cause.
-    yield Finding.warning("expired", message, hint)
+    # The finding about a backlog has the cause, and so must come first.
+    yield Finding.warning("expired", message, hint).affecting(0 if has_backlog else count)
 
 
 def _read_jobs(reader: MessageReader, queue: Queue, state: JobState) -> list[Job]:

@@ -71,7 +71,7 @@ def _explain_memory(
     backlog = f"its largest backlog is {jobs} in {queue.name}"
     job_bytes = sizes[queue.name] / _count_waiting(queue)
 
-    if sizes[queue.name] >= MIN_CANCELLED_SHARE * used and not queue.consumers:
+    if queue.counts.waiting * job_bytes >= MIN_CANCELLED_SHARE * used and not queue.consumers:
         hint = f"raise maxmemory, or let a worker run the jobs: {queue.name} has none with -P strategies"
         return Finding("memory", backlog, hint)
     if count * job_bytes < MIN_CANCELLED_SHARE * used:

@@ -133,8 +133,8 @@ class SlotHistory:
         for span in self._spans:
             started_at[span.worker] = min(span.start, started_at.get(span.worker, math.inf))
         # A deploy may start the new workers first. So a worker is new if its start is closer to the loss than to the
-        # start of the workers that have gone. Workers that were started together with those are not new.
-        halfway = (max((started_at[name] for name in gone), default=time) + time) / 2
+        # start of the oldest worker that has gone. Workers that were started together with that one are not new.
+        halfway = (min((started_at[name] for name in gone), default=time) + time) / 2
         earliest = max(halfway, time - MAX_OVERLAP)
         new = [name for name in current if started_at[name] > earliest]
         return Loss(time, sorted(gone), sorted(new))

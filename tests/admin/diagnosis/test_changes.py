@@ -155,6 +155,18 @@ def test_workers_that_were_replaced_by_too_few_are_not_to_be_started(fleet, over
     assert "-> add more workers like the new ones" in finding
 
 
+def test_the_old_workers_are_not_to_be_started_if_a_new_one_exits_after_a_deploy(fleet):
+    old = list(fleet.workers)
+    lost, new = fleet.start_worker(), fleet.start_worker()
+    fleet.run(5)
+    for workers, seconds in ((old, 10), ([lost], 50)):
+        for worker in workers:
+            fleet.workers.remove(worker)
+            worker.stop()
+        fleet.run(seconds)
+    assert f"Only worker {new.name} has been added" in fleet.look()[0]
+
+
 def test_workers_that_run_but_have_left_the_queues_are_not_to_be_started(fleet):
     for worker in fleet.workers[:2]:
         for queue in ("jobs", "mail"):

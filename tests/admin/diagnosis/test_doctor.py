@@ -186,6 +186,20 @@ def test_a_backlog_that_lacks_only_a_worker_is_not_to_be_cancelled(app, start_re
     assert memory.hint.startswith("raise maxmemory, or let a worker run the jobs")
 
 
+def test_no_worker_is_to_be_started_for_scheduled_jobs_that_fill_redis(
+    app, start_redis, send, make_worker
+):
+    server = start_redis()
+    app.conf.broker_url = server.url
+    worker = make_worker()
+    send("a b c", countdown=7 * 86_400)
+    worker.drain()
+    worker.stop()
+    server.client.config_set("maxmemory", 1)
+    [finding] = run_checks(app)
+    assert finding.hint == "celery strategies jobs cancel --queue jobs"
+
+
 def test_no_tenant_is_to_be_cancelled_if_the_backlogs_of_many_fill_redis(
     app, start_redis, send, make_worker
 ):

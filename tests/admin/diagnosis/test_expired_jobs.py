@@ -104,6 +104,18 @@ def test_jobs_must_expire_twice_as_often_as_usual(earlier_percent, recent_percen
     assert list(found) == ["mail"] * is_reported
 
 
+def test_a_rare_task_whose_jobs_have_always_expired_is_still_reported():
+    assert find_expiring_tasks(build_outcomes({"mail": Stats(expired=12)}, Stats(expired=1000)))
+
+
+def test_expired_jobs_come_before_a_pause_that_holds_none(make_worker, send_expired, command):
+    worker = make_worker(strategies_fair_share=True)
+    command("pause --tenant gone")
+    send_expired(20)
+    worker.drain()
+    assert re.findall(r"(?m)^WARN  (\w+)", command("status")) == ["expired", "paused"]
+
+
 def test_a_few_expired_jobs_raise_no_alarm():
     assert find_expiring_tasks(build_outcomes({"poll": Stats(expired=3)})) == {}
 
