@@ -208,7 +208,7 @@ class Fleet:
         return sorted(starts, key=lambda each: each.started)
 
     def read_counters(self) -> Figures:
-        """Return totals that only grow. The difference between two readings is the cost of the time between them."""
+        """Return running totals. The difference between two readings is the cost of the time between them."""
         stats: Any = self._server.client.info("commandstats")
         traffic: Any = self._server.client.info("stats")
         scripts = [stats[key] for name in SCRIPT_COMMANDS if (key := f"cmdstat_{name}") in stats]
