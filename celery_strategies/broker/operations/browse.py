@@ -22,6 +22,8 @@ from celery_strategies.utils import batched
 #: The most bytes and the most messages of one read from Kombu's keys.
 MAX_BATCH_BYTES = 500_000
 MAX_BATCH_SIZE = 500
+#: How often the next job of a subqueue is looked up, if workers keep ending it first.
+PEEK_TRIES = 3
 #: The body of a message, or the length that stands for it, begins within this many bytes.
 BODY_OFFSET = 50
 BODY_START = re.compile(rb'"body": "')
@@ -168,16 +170,25 @@ class MessageReader:
 
     def peek(self, lists: Sequence[JobList], count: int = 1) -> Iterator[tuple[JobList, StoredJob]]:
         """Yield the next *count* jobs of each list, as far as it has so many."""
-        parts = [job_list for job_list in lists if job_list.is_subqueue]
-        commands = [("ZRANGEBYSCORE", part.key, *part.scores, "LIMIT", 0, count) for part in parts]
-        replies = zip(execute_batched(self.store, commands), parts, strict=True)
-        by_reference = {reference: job_list for reply, job_list in replies for reference in reply}
-        for record in self.read_records(list(by_reference)):
-            yield by_reference[record.reference], StoredJob.from_record(record)
+        yield from self._peek_subqueues([each for each in lists if each.is_subqueue], count)
         for job_list in lists:
             if not job_list.is_subqueue:
                 for raw_message in self._read_range(job_list.key, 0, count):
                     yield job_list, StoredJob(raw_message, None)
+
+    def _peek_subqueues(
+        self, parts: Sequence[JobList], count: int, tries: int = PEEK_TRIES
+    ) -> Iterator[tuple[JobList, StoredJob]]:
+        commands = [("ZRANGEBYSCORE", part.key, *part.scores, "LIMIT", 0, count) for part in parts]
+        replies = zip(execute_batched(self.store, commands), parts, strict=True)
+        by_reference = {reference: job_list for reply, job_list in replies for reference in reply}
+        unread = set(by_reference.values())
+        for record in self.read_records(list(by_reference)):
+            unread.discard(by_reference[record.reference])
+            yield by_reference[record.reference], StoredJob.from_record(record)
+        # A short or expired job can end between those two reads. Its list would then seem to be empty.
+        if unread and tries > 1:
+            yield from self._peek_subqueues(list(unread), count, tries - 1)
 
     def sample(self, job_list: JobList, step: int) -> Iterator[bytes]:
         """Yield one in *step* messages of one of Kombu's lists."""

@@ -12,6 +12,7 @@ from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.broker.models.stats import encode_stats_entry
+from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.checks import registry
 from celery_strategies.settings import LimitRule
 
@@ -58,6 +59,24 @@ def test_wait_is_the_age_of_the_oldest_job_of_any_priority(get_queue, publish_ol
     publish_old(3)
     publish_old(30, priority=9)
     assert get_minutes(get_queue().wait) == 30
+
+
+def test_a_job_that_ends_while_it_is_read_does_not_hide_the_wait_of_the_next(
+    store, get_queue, publish_old, fake_worker, monkeypatch
+):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    publish_old(50, "acme")
+    publish_old(40, "acme")
+    store.classify("test", QueueSpec("jobs"))
+    read_records = MessageReader.read_records
+
+    def end_a_job_and_read(reader, references):
+        monkeypatch.setattr(MessageReader, "read_records", read_records)
+        store.ack(fake_worker().fetch().tag)
+        return read_records(reader, references)
+
+    monkeypatch.setattr(MessageReader, "read_records", end_a_job_and_read)
+    assert get_minutes(get_queue().wait) == 40
 
 
 def test_wait_leaves_out_the_jobs_that_could_not_run(
