@@ -14,6 +14,7 @@ from celery_strategies.admin.diagnosis.error_groups import (
     describe_retries,
     group_failures,
 )
+from celery_strategies.admin.diagnosis.factors.models import MIN_WAIT
 from celery_strategies.admin.diagnosis.interruptions import count_restarts
 from celery_strategies.admin.diagnosis.outbreaks import (
     Outcomes,
@@ -91,18 +92,22 @@ def check_expired_jobs(snapshot: Snapshot) -> Iterator[Finding]:
         f"{format_count(count)} of {format_subjects('task', names)} expired in the last "
         f"{format_duration(max(1, seconds), decimals=0)}, and were discarded"
     )
-    queues = [queue for queue in snapshot.queues.values() if queue.activity.expired]
-    wait, name = max(
-        ((queue.wait.seconds, queue.name) for queue in queues if queue.wait), default=(0, "")
-    )
-    if has_backlog := wait >= 1:
+    queues = [
+        queue
+        for queue in snapshot.queues.values()
+        if any(stats.expired for task, stats in queue.usage.tasks.items() if task in tasks)
+    ]
+    # A wait for a limit may be that of another task, such as a newsletter.
+    waits = [(queue.slot_wait.seconds, queue.name) for queue in queues if queue.slot_wait]
+    wait, name = max(waits, default=(0, ""))
+    if wait >= 1:
         message += f". Jobs in queue {name} now wait for up to {format_duration(wait, decimals=0)}"
     hint = (
-        "compare their option expires with the queue's wait, and with any countdown, retry delay or pause. "
-        "If none is that long, check the producer's clock and time zone"
+        "check whether a backlog, a time without workers, a limit, a pause, a countdown or a retry has delayed them "
+        "past their `expires`. If not, check the producer's clock and time zone"
     )
     # The finding about a backlog has the cause, and so must come first.
-    yield Finding.warning("expired", message, hint).affecting(0 if has_backlog else count)
+    yield Finding.warning("expired", message, hint).affecting(0 if wait >= MIN_WAIT else count)
 
 
 def _read_jobs(reader: MessageReader, queue: Queue, state: JobState) -> list[Job]:

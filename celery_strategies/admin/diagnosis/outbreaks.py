@@ -24,7 +24,7 @@ MIN_USUAL_RATE = 0.03
 #: Higher rates never count as usual. Otherwise a long incident would become the usual value.
 MAX_USUAL_FAILURE_RATE = 0.15
 MAX_USUAL_RETRY_RATE = 0.8
-#: A periodic task may skip many runs on purpose. But twice this rate is a long incident, and no habit.
+#: This is higher than for failures, because a periodic task may skip every second run on purpose.
 MAX_USUAL_EXPIRY_RATE = 0.45
 #: A task's history gives a usual rate only if it has this many times as many attempts as the last five minutes.
 MIN_HISTORY_RATIO = 10
@@ -202,9 +202,9 @@ def _get_usual_failure_rate(outcomes: Outcomes, task: str) -> float:
 
 
 def _get_usual_expiry_rate(outcomes: Outcomes, task: str) -> float:
+    if not outcomes.tasks[task].finished:
+        return MIN_USUAL_RATE  # No task skips all of its runs on purpose.
     rate = outcomes.get_earlier_rate(task, "expired", "finished_or_expired")
-    if rate >= 2 * MAX_USUAL_EXPIRY_RATE:
-        return MIN_USUAL_RATE
     return min(MAX_USUAL_EXPIRY_RATE, max(MIN_USUAL_RATE, rate))
 
 

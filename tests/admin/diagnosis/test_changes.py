@@ -246,6 +246,13 @@ def test_a_flood_is_named_with_its_tenant_and_ends_with_its_backlog(fleet, app):
     assert fleet.look() == []
 
 
+def test_the_arrivals_of_a_tenant_are_said_to_lack_its_expired_jobs(fleet):
+    for expires in [1] * 100 + [None] * 400:
+        fleet.sync.apply_async(["echo"], expires=expires)
+    fleet.run(15)
+    assert re.search(r"of tenant echo .* usual, not counting expired jobs\.", fleet.look()[0])
+
+
 def test_a_rise_of_all_traffic_blames_no_tenant(fleet):
     fleet.jobs_per_second = 10
     fleet.run(25)

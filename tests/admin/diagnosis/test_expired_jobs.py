@@ -94,6 +94,7 @@ def build_outcomes(recent: dict[str, Stats], earlier: Stats | None = None) -> Ou
         (12, 14, False),
         (12, 40, True),
         (60, 60, False),
+        (91, 15, False),
         (100, 100, True),
     ],
 )
@@ -104,8 +105,36 @@ def test_jobs_must_expire_twice_as_often_as_usual(earlier_percent, recent_percen
     assert list(found) == ["mail"] * is_reported
 
 
-def test_a_rare_task_whose_jobs_have_always_expired_is_still_reported():
-    assert find_expiring_tasks(build_outcomes({"mail": Stats(expired=12)}, Stats(expired=1000)))
+@pytest.mark.parametrize("earlier_percent", [0, 30, 60, 100])
+def test_a_rare_task_whose_jobs_all_expire_is_reported_however_long_that_lasts(earlier_percent):
+    earlier = Stats(succeeded=10 * (100 - earlier_percent), expired=10 * earlier_percent)
+    assert find_expiring_tasks(build_outcomes({"mail": Stats(expired=12)}, earlier))
+
+
+@pytest.mark.parametrize(("queue", "is_named"), [("jobs", True), ("mail", False)])
+def test_only_the_wait_of_the_expiring_tasks_own_queue_is_named(
+    app, make_worker, send_expired, command, clock, queue, is_named
+):
+    worker = make_worker("jobs,mail")
+    app.tasks["add"].apply_async((1, 2), queue="mail", expires=1)
+    clock.advance(3)
+    send_expired(20)
+    worker.run_for(clock, 10)
+    app.tasks["add"].apply_async((1, 2), queue=queue, sent_at=clock.time() - 200)
+    [line] = re.findall(r"(?m)^WARN  expired: 20 jobs of task work .*", command("status"))
+    assert (f"Jobs in queue {queue} now wait for up to 3 min" in line) == is_named
+
+
+def test_the_wait_of_a_throttled_newsletter_is_not_blamed(
+    make_worker, send, send_expired, command, clock
+):
+    limits = {"tenants": {"acme": {"rate": "1/h"}}}
+    worker = make_worker(strategies_fair_share=True, strategies_limits=limits)
+    send("a b c", tenant="acme")
+    worker.run_for(clock, 30, 5)
+    send_expired(20)
+    worker.run_for(clock, 10)
+    assert re.match(r"WARN  expired: .* were discarded\n", command("status"))
 
 
 def test_expired_jobs_come_before_a_pause_that_holds_none(make_worker, send_expired, command):

@@ -97,8 +97,8 @@ def explain_backlog(backlog: Backlog) -> Explanation | None:
 def _is_large(backlog: Backlog, periods: Periods) -> bool:
     """Return whether the backlog has at least ``MIN_WAIT`` seconds of work, or its slots stand still.
 
-    A wait of that length does not show that, since under fair share a heavy tenant can wait long in a short queue. A
-    wait of ``MIN_USUAL_WAIT`` counts in any case.
+    The wait alone is not enough, because under fair share a heavy tenant can wait for long in a short queue. But from
+    a wait of ``MIN_USUAL_WAIT`` on, any backlog counts as large.
     """
     if backlog.wait < MIN_WAIT:
         return False

@@ -80,9 +80,7 @@ def compare_arrivals(backlog: Backlog, periods: Periods) -> Change | NoChange:
         tenants = []
 
     if tenants:
-        message = _describe(
-            _select(by_tenant, tenants), f" of {format_subjects('tenant', tenants)}", periods
-        )
+        message = _describe_tenants(_select(by_tenant, tenants), tenants, periods)
         if tasks:
             message += f". Most of the extra work is in {format_subjects('task', tasks)}"
         hint = build_command("jobs list", tenant=tenants[0])
@@ -101,6 +99,13 @@ def compare_arrivals(backlog: Backlog, periods: Periods) -> Change | NoChange:
 def _describe(count: Comparison, owner: str, periods: Periods) -> str:
     jobs = format_count(round(count.actual))
     return f"Arrivals are up: about {jobs}{owner} {periods.since.when}, where {count.expected:,.0f} would be usual"
+
+
+def _describe_tenants(count: Comparison, tenants: list[str], periods: Periods) -> str:
+    message = _describe(count, f" of {format_subjects('tenant', tenants)}", periods)
+    if any(stats.expired for stats in periods.since.tasks.values()):
+        message += ", not counting expired jobs"  # The statistics have those only by task.
+    return message
 
 
 def _find_only_source(periods: Periods, arrivals: Counter[Key]) -> Change | None:
