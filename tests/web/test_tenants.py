@@ -117,6 +117,9 @@ def test_the_figures_beside_a_chart_agree_with_it(
     assert f"Throughput {ended['overall']} in {period} Failure rate 0.0 %" in of_task
     failed = json.loads(charts[2])["lines"][2]
     assert (failed["label"], failed["overall"] != "0/m") == ("failed", has_failures)
+    rate = "100.0 %" if has_failures else "-"
+    of_failing = client.read(f"task?name=fail&period={period}")
+    assert f"Throughput {failed['overall']} in {period} Failure rate {rate}" in of_failing
     assert f"acme {slots['overall']} {waits['overall']} 1 " in text
     area = sum((times[i + 1] - times[i]) * slots["values"][i] for i in range(0, len(times), 2))
     assert area / (times[-1] - times[0]) == pytest.approx(float(slots["overall"]), abs=0.01)
