@@ -26,10 +26,12 @@ EVICTIONS = {
 }
 #: Goes with each advice to end eviction.
 CACHE_CAUTION = "If this Redis is also a cache, move the cache first, or it will fill Redis"
+#: Without that condition, the kernel could kill a Redis that now only refuses writes.
+MORE_MEMORY_HINT = "raise maxmemory if the server has spare RAM"
 OUT_OF_MEMORY = Finding(
     "memory",
     "Redis is out of memory and refuses new jobs",
-    "raise maxmemory, or make room by deleting old results or a backlog that is not needed",
+    f"{MORE_MEMORY_HINT}, or delete results or a backlog that nobody needs",
 )
 
 

@@ -45,14 +45,15 @@ def test_doctor_suggests_a_limit_when_a_tenant_has_filled_redis(
 ):
     server = start_redis()
     app.conf.update(broker_url=server.url, strategies_max_backlog=setting)
-    worker = make_worker("rows")
+    worker = make_worker("rows", strategies_lease=600)  # It sends no heartbeat during the fill.
     fill("acme", "x" * 3000, most=700, **options)
     if "countdown" in options:
         worker.drain()
     server.client.setrange("cache", 2_000_000, "x")
     server.client.config_set("maxmemory", server.client.info("memory")["used_memory"] + 200_000)
     [finding] = [each for each in run_checks(app) if "largest backlog" in each.message]
-    assert finding.hint == "celery strategies jobs cancel --queue rows --tenant acme"
+    state = " --state scheduled" if "countdown" in options else ""
+    assert finding.hint == f"celery strategies jobs cancel --queue rows --tenant acme{state}"
     assert finding.config[1:] == ((f"app.conf.strategies_max_backlog = {value}",) if value else ())
 
 
@@ -61,7 +62,7 @@ def test_the_suggested_limit_takes_at_most_a_tenth_of_the_memory(
 ):
     server = start_redis()
     app.conf.update(broker_url=server.url, strategies_max_backlog=None)
-    make_worker("rows")
+    make_worker("rows", strategies_lease=600)
     fill("acme", "x" * 30_000, most=400)
     server.client.config_set("maxmemory", 18_000_000)
     [finding] = [each for each in run_checks(app) if "largest backlog" in each.message]

@@ -293,7 +293,9 @@ def test_the_command_that_doctor_names_makes_room_in_a_redis_with_results(
 ):
     app.conf.strategies_fair_share = True
     worker = start_worker(slots=2)
-    command("pause --queue jobs")
+    command("set-limit --queue jobs --rate 1/h")
+    send("small", tenant="minnow")
+    wait_until(lambda: "small" in log.read(), "a job has used up the rate")
     send("small", tenant="minnow")
     send(" ".join(["x" * 10_000] * 300), tenant=tenant)
     wait_until(lambda: not server.client.llen("jobs"), "the backlog is classified by tenant")
@@ -305,7 +307,7 @@ def test_the_command_that_doctor_names_makes_room_in_a_redis_with_results(
     assert hint == "celery strategies jobs cancel --queue jobs" + " --tenant whale" * bool(tenant)
     command(hint.removeprefix("celery strategies ") + " --force")
     wait_until(lambda: app.backend.get_result("stuck") == 3, "the job has stored its result")
-    command("resume --queue jobs")
+    command("set-limit --queue jobs --reset")
     send("after")
     wait_until(lambda: "after" in log.read(), "a new job has run")
     assert set(log.read()) <= {"small", "after"}

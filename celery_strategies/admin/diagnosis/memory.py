@@ -18,7 +18,13 @@ from celery_strategies.broker.models import RecordState
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.checks.registry import Finding, register
-from celery_strategies.checks.server import CACHE_CAUTION, OUT_OF_MEMORY, Poll, get_memory_share
+from celery_strategies.checks.server import (
+    CACHE_CAUTION,
+    MORE_MEMORY_HINT,
+    OUT_OF_MEMORY,
+    Poll,
+    get_memory_share,
+)
 from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import Settings
 
@@ -27,8 +33,8 @@ MIN_BACKLOG_SHARE = 0.1
 #: Cancelling that backlog is suggested only if it takes this share by itself. Otherwise Redis would stay nearly full.
 MIN_CANCELLED_SHARE = 0.25
 OTHER_DATA_HINT = (
-    "raise maxmemory, or find the other data with `redis-cli --memkeys`. "
-    "For results, lower result_expires"
+    f"{MORE_MEMORY_HINT}, or find the other data with `redis-cli --memkeys`. "
+    "To keep new results for less time, lower result_expires, but not below your longest chord"
 )
 #: The suggested ``strategies_max_backlog`` lets a tenant take at most these shares of ``maxmemory``, and of the backlog
 #: that has filled Redis. Several tenants can flood at once, and other data needs room too.
@@ -61,7 +67,10 @@ def _explain_memory(
     used: float,
     maxmemory: int,
 ) -> Finding:
-    """Say what takes the *used* bytes. Suggest a cancel only if it would make room, and no missing worker would."""
+    """Say what takes the *used* bytes.
+
+    The hint is a command to cancel only if that would make room, and never for jobs that are paused or lack a worker.
+    """
     sizes = {name: _estimate_bytes(store, queue) for name, queue in snapshot.queues.items()}
     if (total := sum(sizes.values())) < MIN_BACKLOG_SHARE * used:
         return Finding("memory", "little of that is waiting jobs", OTHER_DATA_HINT)
@@ -70,20 +79,32 @@ def _explain_memory(
     jobs = f"about {format_count(count)} of {tenant}" if tenant else format_count(count)
     backlog = f"its largest backlog is {jobs} in {queue.name}"
     job_bytes = sizes[queue.name] / _count_waiting(queue)
+    enough_jobs = MIN_CANCELLED_SHARE * used / job_bytes  # Fewer would not make room.
 
-    if queue.counts.waiting * job_bytes >= MIN_CANCELLED_SHARE * used and not queue.consumers:
-        hint = f"raise maxmemory, or let a worker run the jobs: {queue.name} has none with -P strategies"
+    if queue.counts.paused >= enough_jobs:
+        message = f"{backlog}. That queue has {format_count(queue.counts.paused, 'paused job')}"
+        hint = (
+            f"{MORE_MEMORY_HINT}, or resume the jobs if the reason for the pause is gone. "
+            "Cancel them only if nobody needs them"
+        )
+        return Finding("memory", message, hint)
+    if queue.counts.waiting >= enough_jobs and not queue.consumers:
+        hint = f"{MORE_MEMORY_HINT}, or let a worker run the jobs: {queue.name} has none with -P strategies"
         return Finding("memory", backlog, hint)
-    if count * job_bytes < MIN_CANCELLED_SHARE * used:
+    if count < enough_jobs:
         message = f"{backlog}. All waiting jobs together take about {total / 10**6:,.1f} MB"
         if 2 * total < used:
             return Finding("memory", message, OTHER_DATA_HINT)
-        return Finding("memory", message, "raise maxmemory until the backlogs have run")
+        return Finding("memory", message, f"{MORE_MEMORY_HINT}, and let the backlogs run")
 
+    state = None
+    if 2 * queue.counts.backlog < count:
+        backlog += ", mostly scheduled for later"
+        state = "scheduled"
     message = (
         f"{backlog}. Raise maxmemory if you can, because cancelling those jobs cannot be undone"
     )
-    hint = build_command("jobs cancel", queue=queue.name, tenant=tenant)
+    hint = build_command("jobs cancel", queue=queue.name, tenant=tenant, state=state)
     config: tuple[str, ...] = ()
     if tenant and not queue.options.ordered:  # The setting does not apply to groups.
         number = min(
@@ -136,5 +157,7 @@ def check_lost_jobs(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Itera
     """Report the jobs of which workers have found only the reference, until a day after the last one."""
     for queue, count in queries.count_lost(store, snapshot.queues).items():
         message = f"{queue} has lost {format_count(count)}, because keys were evicted or deleted"
-        hint = f"publish the jobs again, and set maxmemory-policy to noeviction. {CACHE_CAUTION}"
+        hint = (
+            f"set maxmemory-policy to noeviction, and then publish the jobs again. {CACHE_CAUTION}"
+        )
         yield Finding("keys", message, hint)

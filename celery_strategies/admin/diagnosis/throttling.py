@@ -239,10 +239,10 @@ def _describe_holders(throttle: Throttle) -> str | None:
 
 def _get_hint(throttle: Throttle) -> str:
     limit = throttle.limit
-    if limit.is_overridden:
-        return f"{build_command('set-limit', **throttle.target._asdict())} --reset"
     if throttle.is_stuck:  # A higher limit would let more jobs hang.
         return build_command("jobs list", queue=limit.id.queue, state="running")
+    if limit.is_overridden:
+        return f"{build_command('set-limit', **throttle.target._asdict())} --reset"
     if limit.percent and limit.is_full:
         # Adding slots raises a percent limit too, but most of them would stay idle.
         return "raise the percentage" if any(throttle.idle_slots.values()) else "add slots"

@@ -445,6 +445,14 @@ def test_a_limit_that_hanging_jobs_fill_is_not_to_be_raised(fleet, fake_worker):
     assert finding.hint == "celery strategies jobs list --state running"
 
 
+def test_an_override_that_hanging_jobs_fill_is_not_to_be_reset(fleet, fake_worker, command):
+    fleet.worker = fake_worker(lease=7200)
+    throttle(fleet, TaskLimit("api", LimitRule(1)), "acme acme", 3600)
+    command("set-limit --task api --to 1")
+    [finding] = check_throttles(collect_snapshot(fleet.app, fleet.store))
+    assert finding.hint == "celery strategies jobs list --state running"
+
+
 def test_no_slots_are_to_be_added_for_a_queue_that_its_limit_holds(fleet, store):
     store.set_queue_options("jobs", replace(TENANTS, queue_limit=LimitRule(2)))
     fleet.run("a\rb", 2)

@@ -167,7 +167,7 @@ def test_a_small_backlog_is_not_to_be_cancelled_if_results_have_filled_redis(
 ):
     server = start_redis()
     app.conf.broker_url = server.url
-    make_worker()
+    make_worker(strategies_lease=600)
     send("a " * 800)
     server.client.mset({f"celery-task-meta-{number}": "x" * 50_000 for number in range(100)})
     server.client.config_set("maxmemory", 5_000_000)
@@ -183,21 +183,40 @@ def test_a_backlog_that_lacks_only_a_worker_is_not_to_be_cancelled(app, start_re
     server.client.config_set("maxmemory", 1)
     consumers, memory = run_checks(app)
     assert (consumers.check, memory.check) == ("consumers", "memory")
-    assert memory.hint.startswith("raise maxmemory, or let a worker run the jobs")
+    assert memory.hint.endswith("or let a worker run the jobs: jobs has none with -P strategies")
 
 
-def test_no_worker_is_to_be_started_for_scheduled_jobs_that_fill_redis(
+def test_only_scheduled_jobs_are_to_be_cancelled_if_those_fill_redis(
     app, start_redis, send, make_worker
 ):
     server = start_redis()
     app.conf.broker_url = server.url
     worker = make_worker()
-    send("a b c", countdown=7 * 86_400)
+    send("later " * 100, countdown=7 * 86_400)
     worker.drain()
     worker.stop()
-    server.client.config_set("maxmemory", 1)
-    [finding] = run_checks(app)
-    assert finding.hint == "celery strategies jobs cancel --queue jobs"
+    send("now " * 10)
+    server.client.config_set("maxmemory", 100_000)
+    [finding] = [each for each in run_checks(app) if each.check == "memory"]
+    assert "110 jobs in jobs, mostly scheduled for later" in finding.message
+    assert finding.hint == "celery strategies jobs cancel --queue jobs --state scheduled"
+
+
+@pytest.mark.parametrize("target", ["--queue jobs", "--tenant acme", "--task work"])
+def test_paused_jobs_that_fill_redis_are_not_to_be_cancelled(
+    app, start_redis, send, make_worker, command, target
+):
+    server = start_redis()
+    app.conf.broker_url = server.url
+    worker = make_worker(strategies_fair_share=True)
+    worker.drain()
+    command(f"pause {target}")
+    send("a " * 100, tenant="acme")
+    worker.drain()
+    server.client.config_set("maxmemory", 100_000)
+    [finding] = [each for each in run_checks(app) if each.check == "memory"]
+    assert finding.message.endswith("That queue has 100 paused jobs")
+    assert "or resume the jobs if the reason for the pause is gone" in finding.hint
 
 
 def test_no_tenant_is_to_be_cancelled_if_the_backlogs_of_many_fill_redis(
@@ -210,7 +229,7 @@ def test_no_tenant_is_to_be_cancelled_if_the_backlogs_of_many_fill_redis(
         send("a " * 10, tenant=f"tenant{number}")
     server.client.config_set("maxmemory", 100_000)
     [finding] = [each for each in run_checks(app) if each.check == "memory"]
-    assert finding.hint == "raise maxmemory until the backlogs have run"
+    assert finding.hint == "raise maxmemory if the server has spare RAM, and let the backlogs run"
 
 
 def test_the_permission_check_leaves_no_keys_in_a_full_redis(doctor, app, start_redis):
@@ -224,7 +243,11 @@ def test_the_permission_check_leaves_no_keys_in_a_full_redis(doctor, app, start_
     ("scheduled", "backlog", "options"),
     [
         ("a", "about 3 jobs of whale in jobs", "--queue jobs --tenant whale"),
-        ("a b c d e", "5 jobs in other", "--queue other"),
+        (
+            "a b c d e",
+            "5 jobs in other, mostly scheduled for later",
+            "--queue other --state scheduled",
+        ),
     ],
 )
 def test_the_largest_backlog_of_a_full_redis_is_named(
