@@ -19,6 +19,7 @@ from celery_strategies.broker.constants import (
 from celery_strategies.broker.models import (
     Envelope,
     FailureCause,
+    RecordState,
     RequeueReason,
     Reservation,
     decode_envelope,
@@ -194,6 +195,8 @@ class Delivery:
         if self.started_at is not None and isinstance(self.outcome, Aborted):
             # For the worker's own figures. Redis has counted the job already.
             self.count_as("failed")
+        if isinstance(self.outcome, Discarded) and self.outcome.state is RecordState.EXPIRED:
+            self.context.runs.add_expiry(self.reservation.queue)
         # A child that has not settled its job is exiting. The main process decides how that job is counted.
         if self.outcome is not None or not self.slot.is_child_process:
             self.context.runs.end(self.slot.index)

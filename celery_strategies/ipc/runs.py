@@ -7,6 +7,8 @@ its position in the slot table, where a restarted sidecar, or the main process a
 A description is ``<start> <wait> <queue>\n<tenant>``, where a wait of -1 is unknown. A record in a file is
 ``<slot> <job> <end> <crashed> <outcome>:<description>\0``. The outcome is the beginning of the job's stats entry, and
 may be empty. Times are from ``time.monotonic()``, and a job is identified by its fetch time.
+
+A job that has expired has no run. Its record is ``expired <queue>\0``.
 """
 
 from __future__ import annotations
@@ -22,6 +24,8 @@ from celery_strategies.broker.models.stats import parse_stats_entry
 from celery_strategies.ipc.table import MAX_RUN_SIZE, SlotTable
 from celery_strategies.system import create_anonymous_file
 from celery_strategies.utils import encode_prefix
+
+EXPIRY_PREFIX = b"expired "
 
 
 class RunPart(NamedTuple):
@@ -40,6 +44,12 @@ class RunPart(NamedTuple):
     outcome: tuple[str, float] | None = None
     #: Whether the run has ended because its process has died.
     has_crashed: bool = False
+
+
+class Expiry(NamedTuple):
+    """A job that a slot has discarded, because it had expired."""
+
+    queue: str
 
 
 def create_run_files() -> tuple[int, int]:
@@ -81,20 +91,21 @@ class RunLog:
             # First, so that the reader never finds a job in the table after it has read the job's end.
             state.running_job = 0
             outcome = state.stats_entry.partition(b":")[0]
-            record = b"%d %d %.6f %d %b:%b\0" % (
-                slot,
-                job,
-                monotonic(),
-                has_crashed,
-                outcome,
-                state.run,
-            )
-            try:
-                os.write(self._fds[self._table.worker.run_file], record)
-            except OSError:
-                return  # Statistics must not fail a job if the machine has no space left.
+            fields = slot, job, monotonic(), has_crashed, outcome, state.run
+            self._append(b"%d %d %.6f %d %b:%b\0" % fields)
 
-    def read(self) -> Iterator[RunPart]:
+    def add_expiry(self, queue: str) -> None:
+        """Record that a job of a queue has expired."""
+        if not is_broadcast_queue(queue):
+            self._append(b"%b%b\0" % (EXPIRY_PREFIX, queue.encode()))
+
+    def _append(self, record: bytes) -> None:
+        try:
+            os.write(self._fds[self._table.worker.run_file], record)
+        except OSError:
+            return  # Statistics must not fail a job if the machine has no space left.
+
+    def read(self) -> Iterator[RunPart | Expiry]:
         """Yield what the slots have run since the last call, including the jobs that are still running."""
         # The table is read first. The end of a slot's earlier job is then certain to be in the files.
         now = monotonic()
@@ -104,6 +115,9 @@ class RunLog:
             if (job := state.running_job) and (run := state.run) and state.running_job == job:
                 running[slot, job] = run
         for record in self._take_records():
+            if record.startswith(EXPIRY_PREFIX):
+                yield Expiry(record.removeprefix(EXPIRY_PREFIX).decode(errors="replace"))
+                continue
             try:
                 index, number, ended_at, crashed, rest = record.split(b" ", 4)
                 entry, run = rest.split(b":", 1)

@@ -12,6 +12,7 @@ from celery_strategies.broker.constants import MAX_USAGE_NAMES
 from celery_strategies.broker.models import HeartbeatReply, is_broadcast_queue
 from celery_strategies.broker.store import Store
 from celery_strategies.features import Duty, Feature
+from celery_strategies.ipc.runs import Expiry
 from celery_strategies.ipc.shared import SharedState
 from celery_strategies.stats.models import Usage, UsageByTenant, WorkerUsage
 from celery_strategies.stats.store import (
@@ -112,6 +113,10 @@ class UsageUpdater:
         own = defaultdict[str, WorkerUsage](self._describe_worker)
         ages = defaultdict[str, float](float)
         for part in self._worker.runs.read():
+            if isinstance(part, Expiry):
+                # Redis has counted the job. An update is needed to put that count into the right interval.
+                updates.setdefault(part.queue, UsageByTenant())
+                continue
             usage = tenants[part.queue][part.tenant]
             usage.slot_seconds += part.seconds
             if part.is_start:

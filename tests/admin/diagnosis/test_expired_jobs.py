@@ -11,6 +11,7 @@ import pytest
 
 from celery_strategies.admin.diagnosis.outbreaks import Outcomes, find_expiring_tasks
 from celery_strategies.stats.models import Stats, UsageByTenant
+from celery_strategies.stats.store import get_usage
 from tests.admin.test_exporter import scrape
 
 
@@ -62,7 +63,6 @@ def test_status_shows_a_task_whose_jobs_all_expire(make_worker, send, send_expir
     )
     assert re.search(r"(?m)^jobs .* 20 jobs expired$", output)
     assert re.search(r"(?m)^work .* 20 jobs expired$", output)
-    send("a")  # The update for this job takes the counts so far, and so dates them.
     worker.run_for(clock, 20)
     send(" ".join("a" * 40))
     worker.run_for(clock, 45, 5)
@@ -70,15 +70,27 @@ def test_status_shows_a_task_whose_jobs_all_expire(make_worker, send, send_expir
 
 
 def test_a_queue_that_runs_nothing_is_reported_for_as_long_as_its_jobs_expire(
-    make_worker, send_expired, command, clock, monkeypatch
+    make_worker, send_expired, command, clock
 ):
-    """No job starts, so only the updates for idle queues date the counts. Those follow the real time."""
-    monkeypatch.setattr("celery_strategies.stats.updater.IDLE_UPDATE_INTERVAL", 0)
     worker = make_worker()
     for _ in range(10):
         send_expired(10)
         worker.run_for(clock, 60, 20)
     assert re.match(r"WARN  expired: [45]0 jobs of task work expired", command("status"))
+
+
+def test_expired_jobs_count_in_their_own_interval_although_no_job_starts(
+    make_worker, send_expired, store, clock
+):
+    """Otherwise a steady stream would show as one burst a minute in the chart of arrivals."""
+    clock.advance(15 - clock.time() % 15)
+    worker = make_worker()
+    for count in (1, 2, 3):
+        send_expired(count)
+        worker.run_for(clock, 15, 5)
+    _, intervals = get_usage(store, "jobs", clock.time(), 60)
+    assert [each.tasks["work"].expired for each in intervals if each.tasks] == [1, 2, 3]
+    assert not any(each.tenants for each in intervals)
 
 
 def build_outcomes(recent: dict[str, Stats], earlier: Stats | None = None) -> Outcomes:
