@@ -76,7 +76,8 @@ def test_dashboard_shows_who_floods_and_who_does_not_wait_until_interrupted(tmp_
         row = r"\S+ \S+ m?s \d+"
         for path, pattern in (
             ("", rf"Bolt {row} [1-9]\d .* shop-\d+ {row} 0 -"),
-            ("", "Bolt uses up the limit tokens"),
+            # Bolt has waited over ten seconds for the quota. That delays no shop, so it is a note and no finding.
+            ("", rf"Limits hold \d+ jobs: [^.]*tokens.* Bolt {row} \d+ [1-9]\d\.\d s"),
             ("jobs", "Scheduled [1-9].* Throttled [1-9].* Failed [1-9].* Succeeded [1-9]"),
         ):
             wait_until(partial(is_on_page, port, path, pattern), pattern, 60, interval=0.5)
