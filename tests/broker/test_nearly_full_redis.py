@@ -25,6 +25,7 @@ from celery_strategies.resumable.models import Competition
 from celery_strategies.resumable.store import save_checkpoint
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, Fleet, build_message
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -164,9 +165,18 @@ def fill_cache(fleet: Fleet, policy="volatile-lru"):
                 cache.set(f"page:{uuid.uuid4()}", "x" * 20_000, ex=3600)
 
 
+def wait_until_freed(fleet: Fleet):
+    """Valkey frees deleted keys in another thread. Until then, it would look full to a flood."""
+    wait_until(
+        lambda: not fleet.client.info("memory")["lazyfree_pending_objects"],
+        "the deleted keys are freed",
+    )
+
+
 def clear_cache(fleet: Fleet):
     with Redis(port=fleet.redis.port, db=1) as cache:
         cache.flushdb()
+    wait_until_freed(fleet)
 
 
 @pytest.mark.parametrize("kind", ["large", "from another language"])
@@ -221,6 +231,7 @@ def test_a_volatile_policy_without_a_cache_makes_no_room(
     fleet.classify()
     assert get_share(fleet) < 0.83
     fleet.client.delete("jobs")
+    wait_until_freed(fleet)
     flood(0.96, step=2, argsrepr="x" * 8500)
     fleet.classify()
     assert fleet.client.exists("jobs")
