@@ -134,8 +134,13 @@ def test_a_lock_expires_unless_it_is_renewed(fleet: Fleet, clock) -> None:
     leader.fetch()
     leader.ack()
     assert other.fetch() is None
+    clock.advance(1.5)
     fleet.heartbeat("worker", renew_locks=True, queues=["jobs"])
-    assert clock.advance_until(other.fetch) == "a2"
+    clock.advance(1.9)
+    assert other.fetch() is None, "a lock lasts for two seconds from its renewal"
+    fleet.heartbeat("worker", queues=["jobs"])  # This heartbeat renews only the lease.
+    clock.advance(0.2)
+    assert other.fetch() == "a2"
 
 
 def test_a_queue_is_left_to_living_workers_of_higher_priority(fleet: Fleet) -> None:
@@ -158,7 +163,10 @@ def test_a_standby_polls_every_third_interval(fleet: Fleet, clock) -> None:
     fleet.publish("a*2")
     low = fleet.slot(worker="low")
     assert low.fetch() == "a1"
-    assert clock.advance_until(low.fetch) == "a2"
+    clock.advance(0.055)
+    assert low.fetch() is None
+    clock.advance(0.01)
+    assert low.fetch() == "a2"
 
 
 def test_workers_of_equal_priority_and_of_other_queues_do_not_matter(fleet: Fleet) -> None:
