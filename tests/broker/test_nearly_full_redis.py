@@ -166,7 +166,7 @@ def fill_cache(fleet: Fleet, policy="volatile-lru"):
 
 
 def wait_until_freed(fleet: Fleet):
-    """Valkey frees deleted keys in another thread. Until then, it would look full to a flood."""
+    """Valkey frees deleted keys in the background. Before that, ``flood`` would see a full server and add nothing."""
     wait_until(
         lambda: not fleet.client.info("memory")["lazyfree_pending_objects"],
         "the deleted keys are freed",

@@ -164,7 +164,7 @@ def test_a_standby_polls_every_third_interval(fleet: Fleet, clock) -> None:
     low = fleet.slot(worker="low")
     assert low.fetch() == "a1"
     clock.advance(0.055)
-    assert low.fetch() is None
+    assert low.fetch() is None, "three polling intervals are 0.06 seconds"
     clock.advance(0.01)
     assert low.fetch() == "a2"
 
