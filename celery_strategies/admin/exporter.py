@@ -293,9 +293,9 @@ class MetricsCollector(Collector):
         yield "failed_dropped_total", (queue.name,), queue.failed_dropped
         yield "unique_keys", (queue.name,), queue.unique_keys
         for task, activity in queue.activity_by_task.items():
+            # Zeros are exported too, because increase() does not count the first value of a series.
             for counter, metric in TASK_COUNTERS.items():
-                if count := getattr(activity.totals, counter):
-                    yield metric, (queue.name, task), count
+                yield metric, (queue.name, task), getattr(activity.totals, counter)
             for outcome in get_args(OutcomeKind):
                 yield (
                     "attempts_total",

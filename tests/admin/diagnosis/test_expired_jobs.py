@@ -44,6 +44,15 @@ def test_an_expired_job_is_counted_but_is_no_attempt(
     assert scrape(app)["expired_jobs_total", "jobs", "work"] == 3
 
 
+@pytest.mark.parametrize("metric", ["expired_jobs_total", "merged_calls_total", "yields_total"])
+def test_the_counters_of_a_task_start_at_zero(app, make_worker, send, metric):
+    """Prometheus's increase() would miss the first expired jobs if the series began with them."""
+    worker = make_worker()
+    send("a")
+    worker.drain()
+    assert scrape(app)[metric, "jobs", "work"] == 0
+
+
 def test_a_revoked_job_is_not_counted_as_expired(app, make_worker, send, command):
     worker = make_worker()
     send("a", task_id="a", expires=600)
