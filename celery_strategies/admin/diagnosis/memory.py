@@ -36,6 +36,10 @@ OTHER_DATA_HINT = (
     f"{MORE_MEMORY_HINT}, or find the other data with `redis-cli --memkeys`. "
     "To keep new results for less time, lower result_expires, but not below your longest chord"
 )
+PAUSE_HINT = (
+    f"{MORE_MEMORY_HINT}, or resume the jobs if the reason for the pause is gone. "
+    "Cancel them only if nobody needs them"
+)
 #: The suggested ``strategies_max_backlog`` lets a tenant take at most these shares of ``maxmemory``, and of the backlog
 #: that has filled Redis. Several tenants can flood at once, and other data needs room too.
 SUGGESTED_MEMORY_SHARE = 0.1
@@ -69,7 +73,7 @@ def _explain_memory(
 ) -> Finding:
     """Say what takes the *used* bytes.
 
-    The hint is a command to cancel only if that would make room, and never for jobs that are paused or lack a worker.
+    The hint is a command to cancel only if that would make room, and not if the jobs may be paused or lack a worker.
     """
     sizes = {name: _estimate_bytes(store, queue) for name, queue in snapshot.queues.items()}
     if (total := sum(sizes.values())) < MIN_BACKLOG_SHARE * used:
@@ -83,12 +87,8 @@ def _explain_memory(
 
     if queue.counts.paused >= enough_jobs:
         message = f"{backlog}. That queue has {format_count(queue.counts.paused, 'paused job')}"
-        hint = (
-            f"{MORE_MEMORY_HINT}, or resume the jobs if the reason for the pause is gone. "
-            "Cancel them only if nobody needs them"
-        )
-        return Finding("memory", message, hint)
-    if queue.counts.waiting >= enough_jobs and not queue.consumers:
+        return Finding("memory", message, PAUSE_HINT)
+    if queue.counts.backlog >= enough_jobs and not queue.consumers:
         hint = f"{MORE_MEMORY_HINT}, or let a worker run the jobs: {queue.name} has none with -P strategies"
         return Finding("memory", backlog, hint)
     if count < enough_jobs:
@@ -98,12 +98,12 @@ def _explain_memory(
         return Finding("memory", message, f"{MORE_MEMORY_HINT}, and let the backlogs run")
 
     state = None
-    if 2 * queue.counts.backlog < count:
+    if 2 * _count_scheduled(store, queue, tenant) > count:
         backlog += ", mostly scheduled for later"
         state = "scheduled"
-    message = (
-        f"{backlog}. Raise maxmemory if you can, because cancelling those jobs cannot be undone"
-    )
+    if _may_be_paused(snapshot, queue, tenant):
+        return Finding("memory", f"{backlog}. A pause may apply to those jobs", PAUSE_HINT)
+    message = f"{backlog}. Cancelling those jobs cannot be undone, so first {MORE_MEMORY_HINT}"
     hint = build_command("jobs cancel", queue=queue.name, tenant=tenant, state=state)
     config: tuple[str, ...] = ()
     if tenant and not queue.options.ordered:  # The setting does not apply to groups.
@@ -126,6 +126,27 @@ def _estimate_bytes(store: PartitionStore, queue: Queue) -> int:
 
 def _count_waiting(queue: Queue) -> int:
     return queue.counts.backlog + queue.counts.scheduled
+
+
+def _count_scheduled(store: PartitionStore, queue: Queue, tenant: str | None) -> int:
+    """Return roughly how many scheduled jobs a tenant has in a queue, or with None how many the queue has."""
+    if tenant is None:
+        return queue.counts.scheduled
+    return queries.sample_scheduled(store, queue.name)[tenant]
+
+
+def _may_be_paused(snapshot: Snapshot, queue: Queue, tenant: str | None) -> bool:
+    """Return whether a pause can apply to a tenant's jobs in a queue, or with None to any of the queue's jobs.
+
+    The number of paused jobs does not tell. It omits scheduled jobs, and the jobs of a paused task that no slot has
+    fetched yet. A snapshot does not know the tasks of those jobs, so the pause of any task counts.
+    """
+    for limit in snapshot.get_active_limits():
+        if not limit.paused_until or limit.id.queue not in (None, queue.name):
+            continue
+        if limit.id.scope in ("queue", "task") or tenant in (None, limit.id.name):
+            return True
+    return False
 
 
 def _find_largest_backlog(store: PartitionStore, queue: Queue) -> tuple[str | None, int]:

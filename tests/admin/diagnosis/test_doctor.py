@@ -186,49 +186,110 @@ def test_a_backlog_that_lacks_only_a_worker_is_not_to_be_cancelled(app, start_re
     assert memory.hint.endswith("or let a worker run the jobs: jobs has none with -P strategies")
 
 
-def test_only_scheduled_jobs_are_to_be_cancelled_if_those_fill_redis(
-    app, start_redis, send, make_worker
-):
+@pytest.fixture
+def small_server(app, start_redis):
     server = start_redis()
     app.conf.broker_url = server.url
+    return server
+
+
+def diagnose_full_server(app, server):
+    """Leave the server too little memory for its jobs, and return the finding about that."""
+    server.client.config_set("maxmemory", 100_000)
+    [finding] = [each for each in run_checks(app) if each.check == "memory"]
+    return finding
+
+
+def test_only_scheduled_jobs_are_to_be_cancelled_if_those_fill_redis(
+    app, small_server, send, make_worker
+):
     worker = make_worker()
     send("later " * 100, countdown=7 * 86_400)
     worker.drain()
     worker.stop()
     send("now " * 10)
-    server.client.config_set("maxmemory", 100_000)
-    [finding] = [each for each in run_checks(app) if each.check == "memory"]
+    finding = diagnose_full_server(app, small_server)
     assert "110 jobs in jobs, mostly scheduled for later" in finding.message
     assert finding.hint == "celery strategies jobs cancel --queue jobs --state scheduled"
 
 
 @pytest.mark.parametrize("target", ["--queue jobs", "--tenant acme", "--task work"])
 def test_paused_jobs_that_fill_redis_are_not_to_be_cancelled(
-    app, start_redis, send, make_worker, command, target
+    app, small_server, send, make_worker, command, target
 ):
-    server = start_redis()
-    app.conf.broker_url = server.url
     worker = make_worker(strategies_fair_share=True)
     worker.drain()
     command(f"pause {target}")
     send("a " * 100, tenant="acme")
     worker.drain()
-    server.client.config_set("maxmemory", 100_000)
-    [finding] = [each for each in run_checks(app) if each.check == "memory"]
+    finding = diagnose_full_server(app, small_server)
     assert finding.message.endswith("That queue has 100 paused jobs")
     assert "or resume the jobs if the reason for the pause is gone" in finding.hint
 
 
-def test_no_tenant_is_to_be_cancelled_if_the_backlogs_of_many_fill_redis(
-    app, start_redis, send, make_worker
+def test_a_paused_task_is_not_to_be_cancelled_before_a_slot_has_seen_its_jobs(
+    app, small_server, send, make_worker, command
 ):
-    server = start_redis()
-    app.conf.broker_url = server.url
+    make_worker(strategies_fair_share=True).drain()
+    command("pause --task work")
+    send("a " * 100, tenant="acme")
+    finding = diagnose_full_server(app, small_server)
+    assert finding.message.endswith("100 jobs of acme in jobs. A pause may apply to those jobs")
+    assert finding.hint.endswith("Cancel them only if nobody needs them")
+
+
+@pytest.mark.parametrize(
+    ("target", "is_cancel_suggested"),
+    [
+        ("--queue jobs", False),
+        ("--tenant acme", False),
+        ("--queue jobs --tenant acme", False),
+        ("--task work", False),
+        ("--tenant bolt", True),
+        ("--queue other", True),
+    ],
+)
+def test_scheduled_jobs_are_not_to_be_cancelled_if_a_pause_applies_to_them(
+    app, small_server, send, make_worker, command, target, is_cancel_suggested
+):
+    worker = make_worker("jobs,other", strategies_fair_share=True)
+    send("later " * 100, tenant="acme", countdown=3600)
+    worker.drain()
+    command(f"pause {target}")
+    finding = diagnose_full_server(app, small_server)
+    assert ("jobs cancel" in finding.hint) == is_cancel_suggested
+
+
+def test_throttled_jobs_that_lack_a_worker_are_not_to_be_cancelled(
+    app, small_server, send, make_worker, command
+):
+    worker = make_worker()
+    command("set-limit --queue jobs --rate 1/h")
+    send("a " * 100)
+    worker.drain()
+    worker.stop()
+    assert "let a worker run the jobs" in diagnose_full_server(app, small_server).hint
+
+
+def test_only_a_tenants_scheduled_jobs_are_to_be_cancelled_whatever_others_have_queued(
+    app, small_server, send, make_worker
+):
+    worker = make_worker(strategies_fair_share=True)
+    send("later " * 100, tenant="acme", countdown=3600)
+    worker.drain()
+    send("now " * 5, tenant="acme")
+    send("now " * 60, tenant="bolt")
+    finding = diagnose_full_server(app, small_server)
+    assert finding.hint.endswith("jobs cancel --queue jobs --tenant acme --state scheduled")
+
+
+def test_no_tenant_is_to_be_cancelled_if_the_backlogs_of_many_fill_redis(
+    app, small_server, send, make_worker
+):
     make_worker(strategies_fair_share=True).drain()
     for number in range(10):
         send("a " * 10, tenant=f"tenant{number}")
-    server.client.config_set("maxmemory", 100_000)
-    [finding] = [each for each in run_checks(app) if each.check == "memory"]
+    finding = diagnose_full_server(app, small_server)
     assert finding.hint == "raise maxmemory if the server has spare RAM, and let the backlogs run"
 
 
@@ -265,7 +326,7 @@ def test_the_largest_backlog_of_a_full_redis_is_named(
     server.client.config_set("maxmemory", 1)
     [finding] = [each for each in run_checks(app) if each.check == "memory"]
     assert finding.is_error
-    assert f"its largest backlog is {backlog}. Raise maxmemory if you can" in finding.message
+    assert f"its largest backlog is {backlog}. Cancelling those jobs cannot" in finding.message
     assert finding.hint == f"celery strategies jobs cancel {options}"
 
 
