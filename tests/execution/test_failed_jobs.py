@@ -314,4 +314,4 @@ def test_a_worker_logs_a_starving_queue(clock, send, make_worker, caplog):
     sidecar = worker.create_sidecar()
     for _ in range(2):
         list(sidecar._maintain())
-    assert caplog.text.count("serves alerts first. Start a worker with -Q jobs") == 1
+    assert caplog.text.count("serves alerts first. Start a worker with -P strategies -Q jobs") == 1

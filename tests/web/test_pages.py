@@ -113,7 +113,7 @@ def test_a_starving_queue_is_reported_with_the_remedy(app, clock, store, send, f
     fake_worker("web1", "alerts jobs", slots=1)
     [problem] = registry.run("jobs", collect_snapshot(app, store))
     assert problem.message.startswith("jobs is starving: no job has started for 21 min")
-    assert problem.hint.startswith("Start a worker with -Q jobs")
+    assert problem.hint.startswith("Start a worker with -P strategies -Q jobs")
 
 
 @pytest.mark.parametrize(

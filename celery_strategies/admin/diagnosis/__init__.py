@@ -1,7 +1,7 @@
 """The findings of ``status``, ``doctor`` and the dashboard that need the state of the queues.
 
 ``doctor.py`` runs the checks. Each module that is imported below has those of one subject, and importing it registers
-them. The other modules are the statistics behind them: ``factors`` explains a backlog, ``outbreaks`` and
+them. The other modules serve those checks. For example, ``factors`` explains a backlog, ``outbreaks`` and
 ``error_groups`` explain failures, and ``evidence`` tells a change from chance.
 """
 

@@ -39,9 +39,9 @@ def check_consumers(store: PartitionStore, snapshot: Snapshot, poll: Poll) -> It
 
 
 def _describe_missing_worker(snapshot: Snapshot, queue: Queue, options: str) -> Finding:
-    """Return the finding for a queue without a consumer. *options* are what a worker needs besides ``-Q``."""
+    """Return the finding for a queue without a consumer. *options* select the partition of a new worker."""
     message = f"no worker consumes {queue.name}"
-    options = f"-Q {shlex.quote(queue.name)}{options}"
+    options = f"-P strategies -Q {shlex.quote(queue.name)}{options}"
     if stopping := snapshot.get_stopping_workers(queue):
         verb = "is" if len(stopping) == 1 else "are"
         message += f", because {format_subjects('worker', stopping)} {verb} stopping"

@@ -145,9 +145,8 @@ def check_pauses(snapshot: Snapshot) -> Iterator[Finding]:
         if limit.backlog:
             message += f", which holds {format_count(limit.backlog)}"
         if entry := snapshot.paused_by.get(limit.id):
-            message += (
-                f". It was paused {format_author(entry)}. Resume it only if the reason is gone"
-            )
+            message += f". It was paused {format_author(entry)}"
+        message += ". Resume it only if the reason is gone"
         finding = Finding.warning("paused", message, build_command("resume", **target), **target)
         yield finding.affecting(limit.backlog)
     if len(limits) > MAX_PAUSES:

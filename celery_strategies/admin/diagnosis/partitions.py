@@ -44,7 +44,8 @@ def check_partition_health(snapshot: Snapshot) -> Iterator[Finding]:
         if name != DEFAULT_PARTITION and partition.queues and not partition.workers:
             queues = [partition.snapshot.queues[queue] for queue in partition.queues]
             jobs = sum(queue.counts.backlog + queue.counts.scheduled for queue in queues)
-            hint = f"start one with -Q {shlex.quote(','.join(partition.queues))} --partition {name}"
+            names = shlex.quote(",".join(partition.queues))
+            hint = f"start one with -P strategies -Q {names} --partition {name}"
             yield Finding(
                 "partitions", f"partition {name} has {format_count(jobs)} and no worker", hint
             )

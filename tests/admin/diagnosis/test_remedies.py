@@ -127,9 +127,19 @@ def test_resuming_as_advised_ends_the_finding(make_worker, command, send, log, r
     assert log.read() == ["a"]
 
 
+def test_a_pause_of_an_unknown_author_is_not_simply_to_be_resumed(
+    app, redis, store, make_worker, command
+):
+    make_worker().drain()
+    command("pause --queue jobs")
+    assert redis.client.delete(*redis.client.keys(store.keys.audit_log("*")))
+    [message] = [each.message for each in run_checks(app) if each.check == "paused"]
+    assert message == "queue jobs is paused indefinitely. Resume it only if the reason is gone"
+
+
 def test_a_worker_for_a_queue_without_one(make_worker, send, log, remedy):
     send("a", "mistyped")
-    with remedy("start one with -Q") as hint:
+    with remedy("start one with -P strategies -Q") as hint:
         make_worker(hint.split()[-1]).drain()
     assert log.read() == ["a"]
 
