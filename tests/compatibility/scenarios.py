@@ -273,9 +273,13 @@ def revoked_before_it_is_published(deployment: Deployment) -> Any:
 
 @scenario(("prefork",))
 def revoked_while_it_waits(deployment: Deployment) -> Any:
-    gate, _ = deployment.fill_slots()
-    results = [deployment.send("noop") for _ in range(3)]
-    observed = [get_reply(deployment, "revoke", task_id=[result.id for result in results[:2]])]
+    # When a child exits, a stock worker passes one more job to its busy pool, and then runs that job despite a revoke.
+    # Other scenarios end children of the shared worker, so this one needs a new worker.
+    worker = start_extra_worker(deployment, slots=1)
+    gate, _ = deployment.start_blocked_task(queue="life")
+    results = [deployment.send("noop", queue="life") for _ in range(3)]
+    revoked = [result.id for result in results[:2]]
+    observed = [get_reply(deployment, "revoke", to=worker, task_id=revoked)]
     deployment.open_gate(gate)
     return [*observed, deployment.wait_for_outcome(*results)]
 
