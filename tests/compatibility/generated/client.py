@@ -45,15 +45,13 @@ class Monitor:
         self._running: dict[str, int] = {}
         self._journal = project.JOURNAL.open("a+")
         self._unread = ""
-        threading.Thread(target=self._receive_events, daemon=True).start()
+        # Not created in the thread, because two threads that import celery.events at once can deadlock.
+        receiver = app.events.Receiver(app.connection_for_read(), handlers={"*": self._on_event})
+        threading.Thread(target=lambda: receiver.capture(wakeup=False), daemon=True).start()
         wait_until(self._has_subscribed, "the client receives events")
 
-    def _receive_events(self) -> None:
-        def on_event(event: dict[str, Any]) -> None:
-            self.seen[event.get("uuid", "")].append(f"event {event['type']}")
-
-        receiver = app.events.Receiver(app.connection_for_read(), handlers={"*": on_event})
-        receiver.capture(wakeup=False)
+    def _on_event(self, event: dict[str, Any]) -> None:
+        self.seen[event.get("uuid", "")].append(f"event {event['type']}")
 
     def _has_subscribed(self) -> bool:
         with app.events.default_dispatcher() as dispatcher:
