@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 
 from celery_strategies import BacklogFullError, Client, setup
@@ -26,6 +29,23 @@ def test_queue_declare_counts_all_partitions(
     finally:
         for primary in cluster.get_primaries():
             primary.client.config_set("maxmemory", 0)
+
+
+@pytest.mark.slow
+def test_a_passive_declare_finds_a_queue_in_its_partition_without_setup(
+    app, cluster, map_queues, send
+):
+    """This needs a new process, because any earlier ``setup()`` replaces the channel's own check."""
+    map_queues(jobs="a", empty="b")
+    send("a b c")
+    code = f"""
+import celery_strategies, kombu, pytest
+connection = kombu.Connection({cluster.url!r}, transport_options={app.conf.broker_transport_options})
+assert connection.default_channel.queue_declare("jobs", passive=True).message_count == 3
+with pytest.raises(kombu.exceptions.ChannelError, match="NOT_FOUND"):
+    connection.default_channel.queue_declare("empty", passive=True)
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
 def test_a_revoke_is_stored_in_all_partitions_including_former_ones(app, cluster, map_queues, send):
