@@ -140,8 +140,8 @@ def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 40) ->
         )
         return {
             "Redis CPU, % of a core": 100 * share,
-            "Of that in commands, % of a core": busy_us / seconds / 1e4,
-            "Longest call, ms": get_longest_call_ms(server),
+            "Of that for running commands, % of a core": busy_us / seconds / 1e4,
+            "Longest call to Redis, ms": get_longest_call_ms(server),
         }
 
 
@@ -183,7 +183,7 @@ def measure_probe(count: int = 50) -> Figures:
                 (measure(probe, "live", path), measure(sys.executable, "-c", ""))
                 for _ in range(count)
             ]
-    names = ("CPU, ms", "Of that for starting Python, ms")
+    names = ("CPU of the probe's process, ms", "Of that for starting Python, ms")
     return dict(zip(names, map(median, zip(*samples, strict=True)), strict=True))
 
 
@@ -198,11 +198,11 @@ def measure_recovery() -> Figures:
             server.client.slowlog_reset()
             before = get_redis_cpu_time(server)
             assert store.unregister("dead", max_deliveries=5) == (slots, 0)
-            figures[f"Redis CPU a job if it held {slots:,}, µs"] = (
+            figures[f"Redis CPU a job if the worker held {slots:,}, µs"] = (
                 (get_redis_cpu_time(server) - before) / slots * 1e6
             )
-            figures["Longest call, ms"] = max(
-                figures.pop("Longest call, ms", 0), get_longest_call_ms(server)
+            figures["Longest call to Redis, ms"] = max(
+                figures.pop("Longest call to Redis, ms", 0), get_longest_call_ms(server)
             )
     return figures
 
@@ -222,7 +222,10 @@ def measure_flood(count: int = 500_000, *, rounds: int) -> Figures:
                 )
             waits.append(float(started_at) - ready_at)
             longest.append(get_longest_call_ms(server))
-    return {"Wait from the worker's start, s": median(waits), "Longest call, ms": median(longest)}
+    return {
+        "Wait from the worker's start, s": median(waits),
+        "Longest call to Redis, ms": median(longest),
+    }
 
 
 def measure_job(tenants: int, backlog: int = 200_000, count: int = 15_000) -> tuple[float, float]:
@@ -256,8 +259,13 @@ def measure_tenants(*, rounds: int) -> Figures:
     for size, costs in zip(sizes, zip(*samples, strict=True), strict=True):
         totals.append(median(map(sum, costs)))
         figures[f"Redis CPU a job with {size:,} tenants, µs"] = totals[-1]
-        figures[f"Of that for classifying among {size:,}, µs"] = median(each[0] for each in costs)
-    return {**figures, "The highest cost, % of the lowest": 100 * max(totals) / min(totals)}
+        figures[f"Of that for classifying among {size:,} tenants, µs"] = median(
+            each[0] for each in costs
+        )
+    return {
+        **figures,
+        "The highest of the three totals, % of the lowest": 100 * max(totals) / min(totals),
+    }
 
 
 def measure_busiest(url: str, servers: Sequence[RedisServer]) -> tuple[float, float]:
@@ -310,9 +318,9 @@ def measure_partitions(*, rounds: int) -> Figures:
                 spread = measure_busiest(cluster.url, cluster.nodes)
         samples.append((*single, *spread, 100 * spread[0] / single[0], 100 * spread[1] / single[1]))
     kinds = (
-        "Redis CPU a job on one server, {}, µs",
+        "Redis CPU a job without shards, {}, µs",
         "The same on the busiest shard, {}, µs",
-        "The busiest shard, {}, % of one server",
+        "The busiest shard, {}, % of the CPU without shards",
     )
     names = [kind.format(load) for kind in kinds for load in ("in a backlog", "with idle workers")]
     return dict(zip(names, map(median, zip(*samples, strict=True)), strict=True))
@@ -354,7 +362,7 @@ def run(args: argparse.Namespace) -> None:
         options = {"rounds": args.rounds} if name in ("flood", "tenants", "partitions") else {}
         situation = f"**{SITUATIONS[name]}**"
         for label, value in MEASUREMENTS[name](**options).items():
-            print(f"{name:11} {label:56} {value:8.1f}", flush=True)
+            print(f"{name:11} {label:66} {value:8.1f}", flush=True)
             rows.append((situation, label, f"{value:,.1f}"))
             situation = ""
     if args.write:
