@@ -11,7 +11,7 @@ production       like saturated, with stored results, task events, late acks and
 Celery's workers have five queues unless noted, and the other libraries have one.
 Each system has its own Redis, workers and producer. After a warm-up they take turns, and figures and ratios are
 medians over the rounds. The run fails unless every job runs exactly once.
-Everything takes about ten minutes.
+Everything takes about a quarter of an hour.
 """
 
 from __future__ import annotations
