@@ -221,9 +221,8 @@ def test_a_queue_starves_behind_one_of_a_better_rank(
     stall(redis, "jobs", minutes)
     assert get_samples(app)["starving", "jobs"] == is_starving
     assert ("strategy serves alerts first" in command("status")) == is_starving
-    assert (
-        "Start a worker with -P strategies -Q jobs" in command("doctor", int(is_starving))
-    ) == is_starving
+    advice = command("doctor", int(is_starving))
+    assert ("Start a worker with -P strategies -Q jobs" in advice) == is_starving
 
 
 @pytest.mark.parametrize("change", ["fetch", "pause"])

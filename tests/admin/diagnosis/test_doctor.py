@@ -326,7 +326,10 @@ def test_the_largest_backlog_of_a_full_redis_is_named(
     server.client.config_set("maxmemory", 1)
     [finding] = [each for each in run_checks(app) if each.check == "memory"]
     assert finding.is_error
-    assert f"its largest backlog is {backlog}. Cancelling those jobs cannot" in finding.message
+    assert finding.message.endswith(
+        f"its largest backlog is {backlog}. Cancelling those jobs cannot be undone, "
+        "so first raise maxmemory if the server has spare RAM"
+    )
     assert finding.hint == f"celery strategies jobs cancel {options}"
 
 
