@@ -300,6 +300,8 @@ def test_doctor_names_missing_workers_shared_shards_and_missing_pauses(
         "jobs is paused, but not in partition main",
     }
     assert cluster.get_primary(findings[shared].split()[-1]) is cluster.get_primary("c")
+    hint = findings["partition main has 0 jobs and no worker"]
+    assert hint == "start one with -P strategies -Q jobs --partition main"
 
 
 def test_doctor_names_a_partition_that_lacks_the_retention(map_queues, store, command):
