@@ -8,6 +8,7 @@ import time
 from datetime import datetime, timezone
 
 import pytest
+from celery import signals
 
 from celery_strategies.admin.diagnosis.outbreaks import Outcomes, find_expiring_tasks
 from celery_strategies.stats.models import Stats, UsageByTenant
@@ -59,6 +60,22 @@ def test_a_revoked_job_is_not_counted_as_expired(app, make_worker, send, command
     worker.control("revoke", task_id="a")
     worker.drain()
     assert json.loads(command("status --json"))["queues"]["jobs"]["expired"] == 0
+
+
+def test_a_job_that_expires_just_before_its_start_is_discarded_but_not_counted(
+    clock, make_worker, send, log, command
+):
+    """A limitation of docs/operate/monitoring.md: Celery checks the expiry again after the job has passed our gates."""
+
+    def let_expire(**_):
+        signals.task_received.disconnect(let_expire)
+        clock.advance(2)
+
+    send("late", expires=1)
+    signals.task_received.connect(let_expire)
+    make_worker().drain()
+    queue = json.loads(command("status --json"))["queues"]["jobs"]
+    assert (log.read(), queue["waiting"], queue["running"], queue["expired"]) == ([], 0, 0, 0)
 
 
 def test_status_shows_a_task_whose_jobs_all_expire(make_worker, send, send_expired, command, clock):
