@@ -56,6 +56,8 @@ def get_reply(deployment: Deployment, command: str, **arguments: Any) -> Any:
 
 @scenario()
 def inspect_worker(deployment: Deployment) -> Any:
+    # Our worker lists a job that an earlier scenario has terminated until the job's child has exited.
+    deployment.wait_for_active(0)
     commands = ("ping", "active_queues", "registered", "active", "reserved", "clock")
     observed = {command: get_reply(deployment, command) for command in commands}
     # A stock worker lists a job that an earlier scenario has revoked until its ETA. Ours end it at once.
