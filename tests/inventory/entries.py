@@ -217,7 +217,10 @@ COMMANDS = {
         "statistics",
         note="It also has sections for the strategy and the locks, and lacks the pool's pipes.",
     ),
-    "active": same("inspect tasks"),
+    "active": same(
+        "inspect tasks",
+        note="With prefork, it also lists a terminated job until that job has stopped running.",
+    ),
     "reserved": different("Empty, because a worker holds only its running jobs."),
     "scheduled": different(
         "Every worker lists the earliest scheduled jobs of its queues, up to 1,000. While all slots are busy, "

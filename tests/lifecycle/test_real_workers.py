@@ -222,6 +222,25 @@ def test_a_second_terminate_does_not_interrupt_a_job_again(app, start, stock, he
     assert sorted(log.wait(4)) == ["SIGTERM", "a", "a done", "a revoked"]
 
 
+def test_only_our_worker_lists_a_terminated_job_as_active_until_it_ends(
+    app, start, stock, held, gate, log
+):
+    worker = start(stock=stock)
+    inspect = app.control.inspect([worker.name], limit=1, timeout=20)
+
+    def list_active():
+        return [request["id"] for request in inspect.active()[worker.name]]
+
+    job = held("a", "ignore SIGTERM").delay()
+    log.wait(1)
+    wait_until(list_active, "the job is active")
+    revoke(app, job.id, terminate=True)
+    log.wait(3)
+    assert list_active() == ([] if stock else [job.id])
+    gate.touch()
+    wait_until(lambda: not list_active(), "no job is active")
+
+
 def test_a_revoked_running_job_can_fail(app, start, stock, held, gate, log):
     start(stock=stock)
     job = held("a", "raise", link_error=[app.tasks["work"].si("errback")]).delay()
