@@ -153,13 +153,28 @@ def bind_to_job(function: Callable[[], T]) -> Callable[[], T]:
 
 def run_blocking(job: CoroutineJob) -> object:
     """Start a job and block until its result. An exception in this thread, such as a soft time limit, cancels it."""
-    finished = threading.Event()
-    job.loop.call_soon_threadsafe(lambda: job.start().add_done_callback(lambda _: finished.set()))
-    while not finished.is_set():
+    # A signal handler may raise at any line. Inside threading.Event.wait(), that can leave the event's lock held, and
+    # both threads would hang. So this thread asks the task whether it is done, and a plain lock only ends its sleep.
+    wakeup = threading.Lock()
+    wakeup.acquire()
+    task: asyncio.Task[object] | None = None
+
+    def start_once() -> None:
+        nonlocal task
+        if task is None:
+            task = job.start()
+            task.add_done_callback(lambda _: wakeup.release())
+
+    while True:
         try:
-            # If another thread receives a signal, Python runs the handler only when this thread wakes.
-            finished.wait(0.1)
+            job.loop.call_soon_threadsafe(start_once)
+            while task is None or not task.done():
+                # If another thread receives a signal, Python runs the handler only when this thread wakes.
+                wakeup.acquire(timeout=0.1)
+            break
         except BaseException as error:
+            # The exception may have prevented the start, and only a task that exists can be cancelled.
+            job.loop.call_soon_threadsafe(start_once)
             job.cancel(error)
     return job.result()
 
