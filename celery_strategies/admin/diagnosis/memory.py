@@ -84,11 +84,13 @@ def _explain_memory(
     backlog = f"its largest backlog is {jobs} in {queue.name}"
     job_bytes = sizes[queue.name] / _count_waiting(queue)
     enough_jobs = MIN_CANCELLED_SHARE * used / job_bytes  # Fewer would not make room.
+    is_mostly_scheduled = 2 * _count_scheduled(store, queue, tenant) > count
+    would_cancel_queued = count >= enough_jobs and not is_mostly_scheduled
 
     if queue.counts.paused >= enough_jobs:
         message = f"{backlog}. That queue has {format_count(queue.counts.paused, 'paused job')}"
         return Finding("memory", message, PAUSE_HINT)
-    if queue.counts.backlog >= enough_jobs and not queue.consumers:
+    if not queue.consumers and (queue.counts.backlog >= enough_jobs or would_cancel_queued):
         hint = f"{MORE_MEMORY_HINT}, or let a worker run the jobs: {queue.name} has none with -P strategies"
         return Finding("memory", backlog, hint)
     if count < enough_jobs:
@@ -98,7 +100,7 @@ def _explain_memory(
         return Finding("memory", message, f"{MORE_MEMORY_HINT}, and let the backlogs run")
 
     state = None
-    if 2 * _count_scheduled(store, queue, tenant) > count:
+    if is_mostly_scheduled:
         backlog += ", mostly scheduled for later"
         state = "scheduled"
     if _may_be_paused(snapshot, queue, tenant):

@@ -271,6 +271,18 @@ def test_throttled_jobs_that_lack_a_worker_are_not_to_be_cancelled(
     assert "let a worker run the jobs" in diagnose_full_server(app, small_server).hint
 
 
+def test_jobs_that_lack_a_worker_are_not_to_be_cancelled_along_with_scheduled_ones(
+    app, small_server, send, make_worker
+):
+    # Each kind alone takes less than a quarter of the memory.
+    worker = make_worker()
+    send("later " * 12, countdown=3600)
+    worker.drain()
+    worker.stop()
+    send("now " * 18)
+    assert "let a worker run the jobs" in diagnose_full_server(app, small_server).hint
+
+
 def test_only_a_tenants_scheduled_jobs_are_to_be_cancelled_whatever_others_have_queued(
     app, small_server, send, make_worker
 ):
