@@ -50,6 +50,7 @@ from tests.checker.configuration import (
 from tests.checker.events import KEYED_TASKS, EventKind, Job, Journal
 from tests.checker.keyed import declare, settle
 from tests.checker.messages import build_signature, offer, register_serializers
+from tests.support.threads import start_idle_thread
 
 #: Seconds between two "alive" events of a job that should be ended from outside.
 ALIVE_INTERVAL = 0.2
@@ -68,6 +69,7 @@ background_tasks: set[asyncio.Task[None]] = set()
 register_serializers()
 app = Celery("checker")
 app.conf.update(options["settings"])
+signals.worker_process_init.connect(start_idle_thread)
 if spec.release == "old" and config.seed % 2:
     RedisLockStep.enabled = False
 

@@ -1,7 +1,7 @@
 """The test project. Its tasks append entries to a Redis list.
 
 Tests create the app with :func:`make_app`. Workers load this module with ``-A``, and get the same settings from the
-environment variable ``TEST_PROJECT``.
+environment variable ``TEST_PROJECT``. Each child of a worker has a thread, unless ``idle_thread`` is set to False.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any
 import redis
 from celery import Celery, Task, signals
 
+from tests.support.threads import start_idle_thread
 from tests.support.waiting import sleep
 
 LOG = "log"
@@ -107,6 +108,8 @@ if "TEST_PROJECT" in os.environ:
     app.set_current()
     # One client for good: a destructor that runs inside a task swallows what a signal handler raises at that moment.
     _log_client = redis.Redis.from_url(_project["log_url"])
+    if app.conf.get("idle_thread", True):
+        signals.worker_process_init.connect(start_idle_thread)
     if app.conf.get("needs_wakeup"):
         # An idle slot also fetches every few seconds, which would hide a lost wakeup.
         from celery_strategies.execution import runner

@@ -147,7 +147,7 @@ def test_a_thread_does_not_keep_a_child_alive_after_a_hard_time_limit(
 def test_a_child_without_threads_exits_at_once(start_worker, send, log, tmp_path):
     """The child would wait for ten minutes if it took any thread of ours for one of the app."""
     (tmp_path / "proj.py").write_text(PROJECT_WITH_LONG_WAIT)
-    worker = start_worker(project="proj")
+    worker = start_worker(project="proj", idle_thread=False)
     send("job", "jobs", "again", 1)
     log.wait(2)
     assert worker.end() == 0

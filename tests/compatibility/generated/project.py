@@ -20,6 +20,7 @@ from celery.worker import state
 from celery.worker.control import inspect_command
 
 from tests.compatibility.generated.programs import TASK_OPTIONS
+from tests.support.threads import start_idle_thread
 
 #: The programs use the first queue. The second has the client's probes, and the jobs that poll for a chord.
 QUEUE = "work"
@@ -77,6 +78,7 @@ class WatchedTask(BaseTask):
 _arguments = json.loads(os.environ["TEST_PROJECT"])
 app = Celery("generated", task_cls=BaseTask)
 app.conf.update(_arguments["settings"], task_default_queue=QUEUE)
+signals.worker_process_init.connect(start_idle_thread)
 if app.conf.has_setup and not _arguments["stock"]:
     import celery_strategies
 
