@@ -366,12 +366,12 @@ class StrategyConsumerMixin(ConsumerMixin):
         locks = ConsumerLocks(context)
         locks.enter()
         try:
-            super().run(_tokens, **options)
-        except OperationalError:
-            if not self.should_stop:
-                raise
-            self._slot.send_last_ack()
-        else:
+            try:
+                super().run(_tokens, **options)
+            except OperationalError:
+                if not self.should_stop:
+                    raise
+            context.table.worker.stopping = True
             self._slot.send_last_ack()
         finally:
             del self._slot

@@ -175,13 +175,13 @@ class Slot:
         return self.context.awaits_confirmation(self.index)
 
     def send_last_ack(self) -> None:
-        """Stop a worker that has only this slot, and send the pending ack. A pool does that as it reaps the slot."""
-        self.table.worker.stopping = True
+        """Send the pending ack of a slot that will not fetch again. Give up when :meth:`call_with_retry` does."""
         if tag := self.pending_ack:
             with suppress(ConnectionLost):
                 self.call_with_retry(
                     lambda store: store.ack(tag, stats_entry=self.state.stats_entry)
                 )
+                self.state.label = b""  # A stopping worker need not wait for Redis for this job.
 
     def on_redis_error(self, error: Exception) -> None:
         """Tell the sidecar about a failed call, and log the reason, at most once a minute for each worker."""

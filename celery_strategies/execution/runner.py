@@ -120,7 +120,7 @@ class TaskConsumer(StrategyConsumerMixin):
         return not self.should_stop
 
     def run(self, _tokens: int = 1, **options: object) -> None:
-        """Process jobs until the slot must stop. The pool acks the last one."""
+        """Process jobs until the slot must stop. The last one is not acked yet."""
         try:
             while not self.should_stop:
                 try:

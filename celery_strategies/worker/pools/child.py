@@ -16,14 +16,11 @@ from celery.utils.log import get_logger
 
 from celery_strategies.execution.requests import DetachedJob
 from celery_strategies.ipc.table import Phase, SlotTable
-from celery_strategies.system import get_process_state
 
 logger = get_logger(__name__)
 
 #: Seconds between SIGTERM and SIGKILL after a hard time limit.
 KILL_GRACE_PERIOD = 0.1
-#: Seconds to wait for SIGSTOP to take effect. A process that is blocked in the kernel starts no job either.
-SUSPEND_TIMEOUT = 1
 
 
 class Child:
@@ -95,34 +92,31 @@ class Child:
     def signal_job(self, job_id: int, signum: int, *, to_group: bool = False) -> bool:
         """Send a signal as :meth:`send_signal` does if the child is still running this job. Return whether it was.
 
-        The child is suspended during the check. A signal that is sent is recorded in ``sent_signal``.
+        The job may end before the signal arrives, and the signal must not hit the next job. The handler of SIGUSR1
+        checks the job's id. Before any other signal, the child is told to start no further job. That includes SIGTERM,
+        because a library may have replaced its handler.
+
+        A signal that is sent is recorded in ``sent_signal``.
         """
         with self._lock:
-            if not self.is_alive():
+            if signum != signal.SIGUSR1 and self.is_running(job_id):
+                self.state.should_stop = True
+            # Only now is the answer safe to act on: if the job still runs, the child will see the flag after it.
+            if not (self.is_alive() and self.is_running(job_id)):
                 return False
-            pid = self.process.pid
-            # Suspend the child, so that it cannot move on to the next job between the check and the signal.
-            os.kill(pid, signal.SIGSTOP)
-            deadline = time.monotonic() + SUSPEND_TIMEOUT
-            while get_process_state(pid) not in ("T", "Z", None) and time.monotonic() < deadline:
-                time.sleep(0.001)
-            is_running = self.is_running(job_id)
-            if is_running:
-                self.sent_signal = {job_id: signum}
-                if signum == signal.SIGUSR1:
-                    self.state.soft_timeout_job = job_id
-                elif signum == signal.SIGTERM:
-                    self.state.sigterm_job = job_id
-                self.send_signal(signum, to_group=to_group)
-            if self.is_alive():
-                os.kill(pid, signal.SIGCONT)
-            return is_running
+            self.sent_signal = {job_id: signum}
+            if signum == signal.SIGUSR1:
+                self.state.soft_timeout_job = job_id
+            elif signum == signal.SIGTERM:
+                self.state.sigterm_job = job_id
+            self.send_signal(signum, to_group=to_group)
+            return True
 
     def enforce_time_limits(self) -> None:
         """Send SIGUSR1 after the job's soft time limit. After the hard one, send SIGTERM and then SIGKILL.
 
-        The hard limit also sets ``should_stop`` and ``exceeded_time_limit``. A child that has not initialized by its
-        startup deadline is killed.
+        The hard limit also sets ``exceeded_time_limit``. A child that has not initialized by its startup deadline is
+        killed.
         """
         state = self.state
         job_id = self.state.job
@@ -136,8 +130,6 @@ class Child:
             elif self.exceeded_time_limit is not None or not self.is_running(job_id):
                 return
             elif now > state.hard_deadline:
-                # Even if the task survives SIGTERM, no other job may meet the SIGKILL.
-                state.should_stop = True
                 if self.signal_job(job_id, TERM_SIGNAL, to_group=True):
                     self.exceeded_time_limit = state.time_limit
                     self._kill_at = time.monotonic() + KILL_GRACE_PERIOD

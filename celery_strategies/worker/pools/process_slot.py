@@ -241,6 +241,8 @@ class SlotWorker(Worker):
                 signal.signal(signal.SIGTERM, partial(consumer.on_sigterm, exit_now))
             consumer.slot.state.pid = os.getpid()
             consumer.run()
+            # The main process would ack only after the exit hooks and the wait for threads. A deploy may not wait.
+            consumer.slot.send_last_ack()
         sys.exit(consumer.exit_code)
 
     def _exit(self, pid: int, exit_code: int) -> NoReturn:
