@@ -1,4 +1,4 @@
-"""Check the names in a target. A snapshot is taken only for a name that seems mistyped."""
+"""Check the names in a target. A snapshot is taken only for a name that seems mistyped, or a resumed task."""
 
 from __future__ import annotations
 
@@ -93,6 +93,8 @@ def check_resumed(
 ) -> str | None:
     """Return a warning if a paused queue or a back-off still holds back the jobs of a resumed tenant or task."""
     notes = set[str]()
+    if target.task and _has_backoffs(app, stores[0]):
+        import_task_names(app)
     for store in stores:
         if target.tenant:
             notes.update(
@@ -112,6 +114,11 @@ def check_resumed(
     return "; ".join(sorted(notes)) or None
 
 
+def _has_backoffs(app: Celery, store: PartitionStore) -> bool:
+    """Return whether any back-off holds jobs. Only then is it worth importing the app's tasks to see whose it is."""
+    return any(limit.backoff_until for limit in collect_snapshot(app, store).task_limits.values())
+
+
 def _find_tenant_queues(
     stores: list[PartitionStore], queue: str | None
 ) -> list[tuple[PartitionStore, str]]:
@@ -126,6 +133,11 @@ def _find_tenant_queues(
 
 def _require_task(app: Celery, store: PartitionStore, task: str) -> None:
     """Raise StrategiesError unless the app or a worker knows a task, it has run, or it is paused."""
+    # The workers first, because importing the tasks also loads Django's apps.
+    for partition_store in store.partitions.get_mapped():
+        with suppress(ConnectionLost):
+            if any(task in worker.task_names for worker in get_workers(partition_store, 0)):
+                return
     if task not in (known := import_task_names(app)):
         known.update(filter(None, collect_snapshot(app, store).tasks))
     if task not in known:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from importlib import import_module
 
 import click
+from celery.bin.base import handle_preload_options
 
 from celery_strategies.admin.bare_app import load_django_apps, named_apps
 from celery_strategies.cli.options import Group, get_app_option
@@ -47,6 +48,11 @@ SECTIONS = {
     "Serve": {"web": "servers", "exporter": "servers"},
 }
 COMMANDS = {name: module for section in SECTIONS.values() for name, module in section.items()}
+#: These need only Redis. They load no Django app, whose ``ready()`` may hang while the database is down.
+REDIS_ONLY_COMMANDS = {
+    *("status", "tasks", "tenants", "limits", "audit-log", "exporter"),
+    *("pause", "resume", "set-weight", "set-limit", "retention", "repair", "remove-data"),
+}
 
 
 class LazyGroup(Group):
@@ -73,11 +79,13 @@ class LazyGroup(Group):
 
 
 @click.group(cls=LazyGroup)
-def strategies(**_preload_options: object) -> None:
+@click.pass_context
+@handle_preload_options
+def strategies(ctx: click.Context, **_preload_options: object) -> None:
     """Inspect and control the queues of workers that run with -P strategies."""
-    context = click.get_current_context().obj
+    context = ctx.obj
     context.app = unwrap_app(context.app)
-    if "--help" not in sys.argv:
+    if ctx.invoked_subcommand not in REDIS_ONLY_COMMANDS and "--help" not in sys.argv:
         load_django_apps(context.app)
     if get_app_option():
         named_apps.add(context.app)

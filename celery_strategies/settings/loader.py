@@ -102,6 +102,18 @@ def read_settings(
     return Settings(**values), errors
 
 
+def read_partial_settings(conf: Mapping[str, object]) -> Settings:
+    """Return each setting that is valid alone, even if it requires another that is missing.
+
+    A command that loads no Django app misses the ``setup()`` of an ``AppConfig``, and so sees no fair share. The
+    workers and the producers still apply ``strategies_max_backlog``.
+    """
+    values: dict[str, Any] = {
+        name: entry.value for name, entry in _collect_entries(conf)[0].items()
+    }
+    return Settings(**values)
+
+
 def find_configured(conf: Mapping[str, object]) -> set[str]:
     """Return the fields of ``Settings`` to which a configuration gives a valid value, even if it is the default."""
     return set(_collect_entries(conf)[0])

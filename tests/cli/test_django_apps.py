@@ -1,4 +1,4 @@
-"""A command sets up Django's apps, since one of them may call ``setup()``. It does not import their tasks."""
+"""A command sets up Django's apps, since one of them may call ``setup()``, unless it needs only Redis."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FILES = {
 import os
 INSTALLED_APPS = ["shop.apps.ShopConfig"]
 CELERY_BROKER_URL = os.environ["BROKER"]
-CELERY_STRATEGIES_MAX_BACKLOG = 100  # Valid only with fair share.
+CELERY_STRATEGIES_MAX_BACKLOG = 2  # Valid only with fair share.
 """,
     "proj.py": """
 from celery import Celery
@@ -37,6 +37,7 @@ class ShopConfig(AppConfig):
     def ready(self):
         from proj import app
         print("Not JSON")
+        open("ready", "w").close()
         setup(app)
 """,
     "shop/tasks.py": "open('imported', 'w').close()",
@@ -45,23 +46,38 @@ class ShopConfig(AppConfig):
 
 @pytest.fixture
 def run(redis, tmp_path):
-    """Run a command in a Django project, and return the JSON that it prints."""
+    """Run a command in a Django project, and return what it prints."""
     (tmp_path / "shop").mkdir()
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
     env = {"PYTHONPATH": PYTHONPATH, "DJANGO_SETTINGS_MODULE": "settings", "BROKER": redis.url}
 
     def run(command):
-        line = [sys.executable, "-m", "celery", "-A", "proj", "strategies", command, "--json"]
-        return json.loads(subprocess.check_output(line, cwd=tmp_path, env=os.environ | env))
+        line = [sys.executable, "-m", "celery", "-A", "proj", "strategies", *command.split()]
+        return subprocess.check_output(line, cwd=tmp_path, env=os.environ | env, text=True)
 
     return run
 
 
 def test_doctor_sees_the_settings_of_an_app_config(run):
-    assert "settings" not in [finding["check"] for finding in run("doctor")]
+    assert "settings" not in [finding["check"] for finding in json.loads(run("doctor --json"))]
 
 
 def test_a_command_that_needs_no_tasks_does_not_import_them(run, tmp_path):
-    assert list(run("status")["queues"]) == ["celery"]
+    assert json.loads(run("jobs list --json"))["jobs"] == []
+    assert (tmp_path / "ready").exists()
     assert not (tmp_path / "imported").exists()
+
+
+def test_a_command_that_needs_only_redis_loads_no_app(run, make_worker, send, tmp_path):
+    worker = make_worker(strategies_fair_share=True, strategies_lease=600)
+    send("a b", tenant="acme")
+    worker.run_sidecar()
+    assert "backlog full in jobs (2 jobs)" in run("tenants")
+    for command in (
+        *("status", "tasks", "limits", "audit-log", "retention", "repair"),
+        *("pause --tenant acme", "pause --task work", "resume --task work", "resume --queue jobs"),
+        *("set-weight --queue jobs --tenant acme --to 2", "set-limit --queue jobs --to 2"),
+    ):
+        run(command)
+        assert not (tmp_path / "ready").exists(), command

@@ -155,7 +155,7 @@ class Checker:
     ) -> list[Finding]:
         """Check the memory and the workers of one server, and the stock workers beside them."""
         consumed = [name for name, queue in snapshot.queues.items() if queue.consumers]
-        found = list(check_full_server(self.app, self.settings, store, snapshot))
+        found = list(check_full_server(self.app, store, snapshot))
         found += run("workers", store, snapshot, poll)
         if "stock" in scopes:
             found += run("stock", consumed, poll)

@@ -26,7 +26,7 @@ from celery_strategies.checks.server import (
     get_memory_share,
 )
 from celery_strategies.partitions import PartitionStore
-from celery_strategies.settings import Settings
+from celery_strategies.settings import read_partial_settings
 
 #: The largest backlog of a nearly full server is named if all waiting jobs take this share of the used memory.
 MIN_BACKLOG_SHARE = 0.1
@@ -48,9 +48,7 @@ SUGGESTED_BACKLOG_SHARE = 0.25
 SMALL_JOB_BYTES = 1000
 
 
-def check_full_server(
-    app: Celery, settings: Settings, store: PartitionStore, snapshot: Snapshot
-) -> Iterator[Finding]:
+def check_full_server(app: Celery, store: PartitionStore, snapshot: Snapshot) -> Iterator[Finding]:
     """Report a server that is nearly full, and whether a backlog or other data fills it."""
     info = store.get_server_info()
     if (share := get_memory_share(info)) < NEARLY_FULL:
@@ -59,13 +57,12 @@ def check_full_server(
     is_full = share > 1
     state = OUT_OF_MEMORY.message if is_full else f"Redis is {100 * share:.0f} % full"
     state += f" ({maxmemory / 10**6:,.0f} MB)"
-    finding = _explain_memory(app, settings, store, snapshot, min(1, share) * maxmemory, maxmemory)
+    finding = _explain_memory(app, store, snapshot, min(1, share) * maxmemory, maxmemory)
     yield replace(finding, message=f"{state}, and {finding.message}", is_error=is_full)
 
 
 def _explain_memory(
     app: Celery,
-    settings: Settings,
     store: PartitionStore,
     snapshot: Snapshot,
     used: float,
@@ -112,7 +109,7 @@ def _explain_memory(
         number = min(
             SUGGESTED_MEMORY_SHARE * maxmemory / job_bytes, SUGGESTED_BACKLOG_SHARE * count
         )
-        config = _suggest_max_backlog(app, settings, queue.name, max(1, int(number)))
+        config = _suggest_max_backlog(app, queue.name, max(1, int(number)))
     return Finding("memory", message, hint, config=config, jobs=_count_waiting(queue))
 
 
@@ -160,11 +157,10 @@ def _find_largest_backlog(store: PartitionStore, queue: Queue) -> tuple[str | No
     return None, _count_waiting(queue)
 
 
-def _suggest_max_backlog(
-    app: Celery, settings: Settings, queue: str, number: int
-) -> tuple[str, ...]:
+def _suggest_max_backlog(app: Celery, queue: str, number: int) -> tuple[str, ...]:
     """Return the lines that limit a queue's backlogs to about *number* jobs, unless the limit is that low already."""
     number -= number % 10 ** (len(str(number)) - 1)  # 2,340 becomes 2,000.
+    settings = read_partial_settings(app.conf)
     if (settings.get_max_backlog(queue) or math.inf) <= number:
         return ()
     by_queue = settings.max_backlog
