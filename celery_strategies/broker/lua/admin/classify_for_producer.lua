@@ -1,5 +1,5 @@
 -- Classify a batch of a queue's new messages, so that a producer can count a tenant's backlog. A stopping worker
--- classifies nothing itself. Without any worker of ours, the messages stay in Kombu's lists, for stock workers.
+-- classifies nothing itself. Without a live worker of ours, the messages stay in Kombu's lists, for stock workers.
 -- ARGV: prefix, queue, batch size, priorities of Kombu's lists (digits)
 -- Returns: the number of messages moved
 -- Safe to repeat: each call moves the next batch.
@@ -15,7 +15,7 @@ if tonumber(call('GET', keys.layout)) ~= constants.LAYOUT_VERSION then
   return 0
 end
 local options = queues.get_options(queue)
-if not options or not options.tenant_header or not workers.any_serves(queue) then
+if not options or not options.tenant_header or not workers.has_live_worker(queue) then
   return 0
 end
 local moved = 0

@@ -1,4 +1,4 @@
--- Note that a queue was deleted. If it has no worker, remove its pauses, limits and weights.
+-- Note that a queue was deleted. If it has no live worker, remove its pauses, limits and weights.
 -- Call remove_queue.lua next.
 -- ARGV: prefix, queue
 -- Returns: nil
@@ -10,7 +10,7 @@ local workers = require('workers')
 
 local queue = ARGV[2]
 call('ZADD', keys.deleted_queues, 0, queue)
-if workers.any_serves(queue) then
+if workers.has_live_worker(queue) then
   return
 end
 for _, limit_id in ipairs(deleted_queues.get_overrides(queue)) do

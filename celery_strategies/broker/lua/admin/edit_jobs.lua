@@ -13,6 +13,7 @@ local messages = require('messages')
 local queues = require('queues')
 local subqueues = require('subqueues')
 local unique = require('unique')
+local workers = require('workers')
 
 local ARGUMENTS_PER_JOB = 9
 
@@ -39,9 +40,8 @@ local function run_now(job, envelope, subqueue)
   if is_retry or throttled_by and ids.parse_limit(throttled_by) == 'retry' then
     subqueues.push(job, tenant, { front = true, due = true })
   else
-    -- A queue without consumers may have stock workers, which see only Kombu's lists.
-    local has_consumers = call('EXISTS', keys.consumers(job.queue)) == 1
-    classifier.enqueue_due(job, not has_consumers)
+    -- A queue without live consumers may have stock workers, which see only Kombu's lists.
+    classifier.enqueue_due(job, not workers.has_live_consumer(job.queue))
   end
 end
 

@@ -5,7 +5,7 @@
 local workers = require('workers')
 
 local queue = ARGV[2]
-if workers.any_serves(queue) then
+if workers.has_live_worker(queue) then
   return 0
 end
 local refs = call('ZRANGEBYSCORE', keys.unreported(queue), '(0', '+inf', 'LIMIT', 0, ARGV[3])

@@ -1,7 +1,7 @@
 -- Read what heartbeats have stored about the workers. _registration.lua and heartbeat.lua write it.
 local workers = {}
 
--- How many of a queue's workers are searched for a free slot.
+-- How many of a queue's workers are searched for a free slot, or for a lease.
 local MAX_WORKERS = 100
 
 -- Once a heartbeat is this late, standby workers take over the worker's queues, though not its jobs.
@@ -15,8 +15,36 @@ function workers.get_info(worker_id)
   return commands.decode(call('HGET', key, 'info'), key) or {}
 end
 
--- Return whether a queue has a worker. One that is stopping counts, and so does a dead one until it is removed.
-function workers.any_serves(queue)
+-- Return whether a queue has a consumer with a lease. Only our own workers remove a dead one, so it can stay listed for
+-- ever while stock workers serve the queue. Ask this before a job is put where they cannot see it.
+function workers.has_live_consumer(queue)
+  for _, worker_id in ipairs(call('ZRANGE', keys.consumers(queue), 0, MAX_WORKERS - 1)) do
+    if (tonumber(call('ZSCORE', keys.workers, worker_id)) or 0) > clock.now_ms then
+      return true
+    end
+  end
+  return false
+end
+
+-- Like has_live_consumer(), but a worker that is stopping counts too.
+function workers.has_live_worker(queue)
+  if workers.has_live_consumer(queue) then
+    return true
+  end
+  for _, worker_id in ipairs(call('ZRANGEBYSCORE', keys.workers, '(' .. clock.now_ms, '+inf')) do
+    -- The score of a missing worker is the end of its grace period, and not of a lease: see unregister.lua.
+    local is_missing = call('HEXISTS', keys.worker(worker_id), 'missing') == 1
+    for _, name in ipairs(not is_missing and workers.get_info(worker_id).queues or {}) do
+      if name == queue then
+        return true
+      end
+    end
+  end
+  return false
+end
+
+-- Like has_live_worker(), but a dead worker counts too, until it is removed.
+function workers.has_registered_worker(queue)
   if call('EXISTS', keys.consumers(queue)) == 1 then
     return true
   end

@@ -11,6 +11,7 @@ local jobs = require('jobs')
 local memory = require('memory')
 local messages = require('messages')
 local stock = require('stock')
+local workers = require('workers')
 
 -- A small server keeps fewer ids. Running workers still know the others, as in Celery.
 local MEMORY_SHARE = 0.1
@@ -48,7 +49,7 @@ end
 -- Cancel the message at an index of one of Kombu's lists.
 local function cancel_message(queue, priority, index, message, envelope)
   local list = keys.kombu_list(queue, priority)
-  if call('EXISTS', keys.consumers(queue)) == 1 then
+  if workers.has_live_consumer(queue) then
     redis.call('LREM', list, 1, message)
     local job = jobs.create(queue, priority, message, envelope)
     job.cancelled = models.CancelReason.REVOKED

@@ -62,7 +62,7 @@ end
 -- must delete more of its succeeded or cancelled jobs.
 function deleted_queues.remove_if_unused(queue)
   call('ZADD', keys.deleted_queues, clock.now_ms, queue)
-  if workers.any_serves(queue) then
+  if workers.has_registered_worker(queue) then -- The removal of a dead worker still writes to its queues.
     return true
   elseif has_jobs(queue) or is_overridden(queue) or has_running_jobs(queue) then
     queues.enable_subqueues(queue) -- Commands list the queues that have options.
