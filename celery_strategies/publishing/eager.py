@@ -22,6 +22,7 @@ from kombu.utils.functional import maybe_list
 from celery_strategies.publishing.backlog_limit import count_eager_run
 from celery_strategies.publishing.blocks import HiddenBlocks
 from celery_strategies.publishing.errbacks import PARENT_OPTION
+from celery_strategies.publishing.options import select_custom_options
 from celery_strategies.publishing.parents import JobScope, RunningJob
 from celery_strategies.publishing.sender import StrategiesSender, log_unused_block
 from celery_strategies.publishing.signatures import check_task
@@ -126,6 +127,7 @@ def _add_headers(
         routed = Router(tables, app.amqp.queues, app=app).route(dict(routed), task.name)
     if isinstance(routed.get("queue"), str):
         del routed["queue"]
+    routed |= select_custom_options(options)
     routed |= {"headers": options.get("headers"), PARENT_OPTION: parent}
     links = {"callbacks": "link", "errbacks": "link_error"}
     embed = {key: maybe_list(options.get(name)) for key, name in links.items()}

@@ -25,6 +25,7 @@ from celery_strategies.publishing.errbacks import (
     add_step_headers,
     copy_canvas,
 )
+from celery_strategies.publishing.options import select_custom_options
 from celery_strategies.publishing.tenant import (
     NO_TENANT,
     PARTITION_KEY_PROPERTY,
@@ -202,6 +203,7 @@ class StrategiesSender:
             priority=options.get("priority"),
             headers=MappingProxyType(explicit),
             app=self._app,
+            options=select_custom_options(options),
         )
         headers = dict(explicit)
         is_retry = bool(fields["retries"])

@@ -31,6 +31,7 @@ from celery_strategies.broker.models.ids import normalize_tenant
 from celery_strategies.errors import FairShareError, truncate_line
 from celery_strategies.publishing.arguments import find_argument
 from celery_strategies.publishing.blocks import get_block_value
+from celery_strategies.publishing.options import select_custom_options
 from celery_strategies.publishing.parents import find_parent
 from celery_strategies.publishing.validation import log_unknown_argument, log_unless_strict
 from celery_strategies.settings import Settings, parse_concurrency, validate_name
@@ -101,6 +102,8 @@ class OutgoingJob:
         priority: The message priority, or None if there is none.
         headers: The custom headers passed to ``apply_async``.
         app: The Celery app that publishes the job.
+        options: The options of ``apply_async`` that Celery does not know, such as ``user_id=42``. The task finds them
+            in ``request.properties``. Celery's own options, such as ``countdown``, are not here.
         unknown_arguments: The names that `argument()` could not look up so far.
 
     Example:
@@ -118,6 +121,7 @@ class OutgoingJob:
     priority: int | None
     headers: Mapping[str, Any]
     app: Celery
+    options: Mapping[str, Any] = field(default_factory=dict)
     unknown_arguments: set[str] = field(default_factory=set, repr=False, compare=False)
 
     def argument(self, name: str) -> Any:
@@ -388,6 +392,7 @@ def describe_signature(
         priority=options.get("priority"),
         headers=options.get("headers") or {},
         app=app,
+        options=select_custom_options(options),
     )
 
 
