@@ -80,6 +80,7 @@ class Job:
             task publishes by itself begins a new workflow.
         group_id: The id of the Celery group or chord of which it is a member.
         task: None if the headers name no task, as with task protocol 1.
+        shadow: Celery's `shadow`: the name that the producer has given this call for logs and monitors, if any.
         queue: The queue name.
         state: The job's state, as `status` counts it.
         tenant: The tenant or group.
@@ -120,6 +121,7 @@ class Job:
     workflow_id: str | None
     group_id: str | None
     task: str | None
+    shadow: str | None
     queue: str
     state: JobState
     tenant: str | None

@@ -185,7 +185,13 @@ def _format_row(job: Job, now: float, with_arguments: bool) -> tuple[Cell, ...]:
     arguments = truncate_line(format_call(job) or "") if with_arguments else None
     run_time = None if job.run_time is None else f"ran {format_run_time(job.run_time)}"
     note = "; ".join(filter(None, (arguments, _describe_progress(job), run_time, note)))
-    return job.id, job.task or UNKNOWN, job.queue, job.tenant, job.state.value, age, note
+    task = _add_shadow(job.task or UNKNOWN, job)
+    return job.id, task, job.queue, job.tenant, job.state.value, age, note
+
+
+def _add_shadow(task: str, job: Job) -> str:
+    """Return a task's name with the job's shadow name, as in ``run_job (net.Backup)``."""
+    return f"{task} ({truncate_line(job.shadow)})" if job.shadow else task
 
 
 def _describe_progress(job: Job) -> str | None:
@@ -235,7 +241,8 @@ def explain(
 
 def _print_job(job: Job, explanation: Explanation) -> None:
     """Print a job that is in the broker."""
-    print_line(f"{job.task or 'A message'} in {job.queue} {explanation.description}")
+    name = _add_shadow(job.task or "A message", job)
+    print_line(f"{name} in {job.queue} {explanation.description}")
     for reason in explanation.reasons:
         print_line(f"  {reason.step.value}: {reason.message}", indent=4)
     progress = _describe_progress(job)

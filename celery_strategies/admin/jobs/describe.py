@@ -57,6 +57,7 @@ def describe_job(
         workflow_id=read_workflow_id(envelope),
         group_id=str(summary.headers.get("group") or "") or None,
         task=summary.task,
+        shadow=str(summary.headers.get("shadow") or "") or None,
         queue=queue,
         state=state,
         arguments=summary.arguments,

@@ -54,6 +54,7 @@ local function add(job, state, settings, ended_at_ms)
   if not is_private(envelope.headers, settings) then
     names[#names + 1] = 'argsrepr'
     names[#names + 1] = 'kwargsrepr'
+    names[#names + 1] = 'shadow' -- A task may build it from the arguments.
   end
   if state ~= models.RecordState.SUCCEEDED and (job.tenant_unread or not job.subqueue) then
     job.tenant_unread = true
