@@ -23,6 +23,7 @@ from celery_strategies.admin.formatting import (
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.models import STARVATION_REMEDY
 from celery_strategies.broker.models.ids import Target
+from celery_strategies.broker.operations.workers import RegisteredWorker
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.stats.models import DEFAULT_PERIOD, WorkerUsage
 
@@ -83,10 +84,37 @@ def check_workers(snapshot: Snapshot) -> Iterator[Finding]:
             message = (
                 f"{listed} have sent no heartbeat for at least {age}, and hold {format_count(jobs)}"
             )
-        hint = f"any live worker with -P strategies recovers {'its' if len(dead) == 1 else 'their'} jobs"
-        if jobs and not any(worker.is_alive for worker in snapshot.workers):
-            hint = "start a worker with -P strategies, or for stock workers run `celery strategies rollback`"
+        hint = "read the logs of the worker and of its machine, and start it again if it is not replaced"
+        if jobs:
+            is_recovered = all(_has_live_peer(snapshot, worker) for worker in dead)
+            message += f". {_describe_fate(dead, snapshot.now, is_recovered=is_recovered)}"
+            if not is_recovered:
+                hint = "start a worker with -P strategies, or for stock workers run `celery strategies rollback`"
         yield Finding.warning("dead worker", message, hint).affecting(jobs)
+
+
+def _has_live_peer(snapshot: Snapshot, worker: RegisteredWorker) -> bool:
+    """Return whether a live worker can recover a dead one. On a cluster, it must be in the same partition."""
+    part = snapshot.parts[snapshot.get_partition_name(worker)]
+    return any(other.is_alive for other in part.workers)
+
+
+def _describe_fate(dead: list[RegisteredWorker], now: float, *, is_recovered: bool) -> str:
+    """Say what will become of the jobs of dead workers, and when. *is_recovered* is False without a live worker."""
+    acked = [worker for worker in dead for job in worker.running_jobs if job.is_acked]
+    unacked = sum(len(worker.running_jobs) for worker in dead) - len(acked)
+    sentences = []
+    if unacked:
+        when = "in a moment" if is_recovered else "once another worker runs"
+        sentences.append(f"{format_count(unacked)} will be requeued {when}")
+    if acked:
+        grace = format_duration(max(worker.get_remaining_grace(now) for worker in acked), 0)
+        when = f"in about {grace}" if is_recovered else f"about {grace} after another worker starts"
+        sentences.append(
+            f"{format_count(len(acked))} without acks_late will not run again. "
+            f"Unless their worker returns, such jobs fail {when}"
+        )
+    return ". ".join(sentences)
 
 
 def count_restarts(snapshot: Snapshot) -> Counter[str]:

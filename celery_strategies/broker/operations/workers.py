@@ -20,6 +20,8 @@ class RunningJob(StoredReservation):
     #: If False, the job stays reserved until a live worker recovers it.
     worker_is_alive: bool
     started_at: float
+    #: Whether it was acked when it started, as without ``acks_late``. It is then never requeued.
+    is_acked: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,6 +31,8 @@ class RegisteredWorker(WorkerInfo):
     id: str
     last_heartbeat: float
     is_alive: bool
+    #: For a dead worker whose other jobs were requeued: when its acked jobs fail, as Unix time.
+    grace_ends_at: float | None
     running_jobs: list[RunningJob]
     task_names: frozenset[str] = field(repr=False)
 
@@ -41,6 +45,12 @@ class RegisteredWorker(WorkerInfo):
             return "stopping"
         return "alive" if self.ready else "starting"
 
+    def get_remaining_grace(self, now: float) -> float:
+        """Return the seconds until a dead worker's acked jobs fail. They begin when a live worker finds it dead."""
+        if self.grace_ends_at is None:
+            return self.lost_job_grace
+        return max(0, self.grace_ends_at - now)
+
 
 def get_workers(store: Store, now: float) -> list[RegisteredWorker]:
     """Return all registered workers, including dead ones that are not yet recovered."""
@@ -52,7 +62,8 @@ def get_workers(store: Store, now: float) -> list[RegisteredWorker]:
         fields = dict(store.scan_items("HSCAN", keys.worker(worker_id)))
         info = WorkerInfo.parse(fields[b"info"]) if b"info" in fields else WorkerInfo(worker_id)
         lease_ms = float(fields.get(b"lease_ms") or 1000 * info.lease)
-        is_alive = now < lease_expiry and b"missing" not in fields
+        is_missing = b"missing" in fields
+        is_alive = now < lease_expiry and not is_missing
         held = [StoredReservation.parse(fields[slot]) for slot in fields if slot.isdigit()]
         jobs = [
             RunningJob(
@@ -60,6 +71,7 @@ def get_workers(store: Store, now: float) -> list[RegisteredWorker]:
                 worker=info.name,
                 worker_is_alive=is_alive,
                 started_at=reservation.delivery_tag.fetched_at,
+                is_acked=reservation.delivery_tag.encode().encode() not in fields,
             )
             for reservation in held
         ]
@@ -69,6 +81,7 @@ def get_workers(store: Store, now: float) -> list[RegisteredWorker]:
                 id=worker_id,
                 last_heartbeat=lease_expiry - lease_ms / 1000,
                 is_alive=is_alive,
+                grace_ends_at=lease_expiry if is_missing else None,
                 running_jobs=jobs,
                 task_names=_parse_task_names(fields.get(b"tasks", b"[]")),
             )
