@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
+from celery import Celery
 from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry, TaskPredicate
 from celery.utils.log import get_logger
@@ -69,6 +70,7 @@ from celery_strategies.execution.failures import (
     should_keep_failed,
 )
 from celery_strategies.execution.hooks import RunHooks
+from celery_strategies.execution.redaction import redact_repr
 from celery_strategies.execution.shield import shielded
 from celery_strategies.execution.states import CancelState, Progress, TraceResult
 from celery_strategies.features import get_features
@@ -457,8 +459,8 @@ class TaskDelivery(Delivery):
         if isinstance(reason, Exception) and (
             not upstream.REPORTS_REJECT or self._should_keep_failed
         ):
-            text = truncate_line(repr(reason))
-            traceback = describe_failure(result.value).traceback
+            text = truncate_line(redact_repr(request.task, reason))
+            traceback = describe_failure(request.task, result.value).traceback
             cause = FailureCause.REPORTED if upstream.REPORTS_REJECT else FailureCause.ERROR
             self.settle(Aborted(f"rejected: {text}", cause, traceback))
         elif is_retry or error is None or isinstance(error, Ignore):
@@ -507,9 +509,10 @@ class TaskDelivery(Delivery):
             self.count_as("retried", self.request.type)
         elif self.is_acked:
             self.count_as("failed", self.request.type)
-            self.settle(Failed(describe_failure(info, self.raised), self._should_keep_failed))
+            details = describe_failure(self.request.task, info, self.raised)
+            self.settle(Failed(details, self._should_keep_failed))
 
-    def get_error_outcome(self, error: Exception) -> Outcome:
+    def get_error_outcome(self, app: Celery, error: Exception) -> Outcome:
         """Return the outcome after Celery's own code, or the result backend, has raised."""
         has_started = self.started_at is not None
         if self.has_retried:
@@ -518,7 +521,8 @@ class TaskDelivery(Delivery):
         if isinstance(error, MemoryError) and has_started and not self.is_acked:
             return Requeued(RequeueReason.CRASHED)  # Celery leaves the message to be redelivered.
         prefix = "cannot record the outcome: " if has_started else ""
-        return Aborted(prefix + truncate_line(repr(error)), FailureCause.ERROR)
+        text = redact_repr(self.request.task if has_started else app, error)
+        return Aborted(prefix + truncate_line(text), FailureCause.ERROR)
 
     def _build_backoff(self, backoff: Backoff) -> BackedOff:
         """Return the outcome that suspends the limits which an exception names, and puts the job back."""

@@ -20,7 +20,7 @@ from celery.utils.time import maybe_iso8601
 from celery.worker.request import Request
 from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
-from kombu.utils.encoding import safe_repr, safe_str
+from kombu.utils.encoding import safe_str
 
 from celery_strategies.broker.constants import OPERATOR_RETRIES_PROPERTY
 from celery_strategies.broker.large_writes import MAX_REJECTIONS, TooLargeError
@@ -33,6 +33,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.consumer.delivery import build_message
 from celery_strategies.errors import StrategiesError, truncate_line
+from celery_strategies.execution.redaction import get_message, redact_message, redact_traceback
 from celery_strategies.execution.requests import to_protocol_2, verify_body
 from celery_strategies.upstream.app import stores_results
 
@@ -88,22 +89,26 @@ def drop_tracebacks(*errors: BaseException | None) -> None:
 
 
 def describe_failure(
-    info: ExceptionInfo, original: BaseException | None = None
+    task: Task, info: ExceptionInfo, original: BaseException | None = None
 ) -> ExceptionDetails:
     """Return the name, message and traceback with which a failed job is kept. Long texts lose their middle.
 
-    *original* is the exception that the task has raised, if known.
+    *original* is the exception that the task has raised, if known. What the task's result backend would hide is left
+    out.
     """
     error = unwrap_exception(info) if original is None else original
     name = type(error).__name__
-    message = safe_repr(error)
-    with suppress(Exception):  # From the exception's own __str__.
-        message = str(error)
+    message = get_message(error)
     if isinstance(error, UnpickleableExceptionWrapper):
         name = str(error.exc_cls_name)
         message = ", ".join(map(safe_str, error.exc_args or ()))
-    traceback = _shorten(info.traceback or "", MAX_TRACEBACK_LENGTH)
-    return ExceptionDetails(name, _shorten(message, MAX_REASON_LENGTH), traceback)
+    traceback = info.traceback or ""
+    if (redacted := redact_message(task, error, traceback)) is not None:
+        message = redacted
+        traceback = redact_traceback(task, error, info.tb)
+    return ExceptionDetails(
+        name, _shorten(message, MAX_REASON_LENGTH), _shorten(traceback, MAX_TRACEBACK_LENGTH)
+    )
 
 
 def _shorten(text: str, max_length: int) -> str:
@@ -141,7 +146,9 @@ def describe_retry(task: Task, error: BaseException) -> str:
     name = type(error).__name__
     if getattr(task, "keep_failed", True):
         with suppress(Exception):  # From the exception's own __str__.
-            return truncate_line(f"{name}: {error}".removesuffix(": "))
+            redacted = redact_message(task, error, str(error))
+            message = error if redacted is None else redacted
+            return truncate_line(f"{name}: {message}".removesuffix(": "))
     return name
 
 

@@ -149,7 +149,7 @@ class TaskConsumer(StrategyConsumerMixin):
             raise
         except Exception as error:
             logger.exception("Cannot handle a message of queue %s", delivery.reservation.queue)
-            delivery.settle(delivery.get_error_outcome(error))
+            delivery.settle(delivery.get_error_outcome(self.runner.app, error))
         finally:
             self.delivery = None
             held_delivery.reset(token)

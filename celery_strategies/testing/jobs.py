@@ -140,7 +140,7 @@ class HeldDelivery(TaskDelivery):
             super().complete(trace)
             self.settle(self.get_default_outcome())
         except Exception as error:
-            self.settle(self.get_error_outcome(error))
+            self.settle(self.get_error_outcome(self.request.app, error))
             raise
         finally:
             self.close()

@@ -324,7 +324,7 @@ class ProcessPool(SlotPool[Child]):
         elif "task-failed" in events:
             child.state.stats_entry = encode_stats_entry("failed", request.type, run_time)
             # The traceback would show only the main process.
-            job.failure = describe_failure(info)._replace(traceback="")
+            job.failure = describe_failure(request.task, info)._replace(traceback="")
 
     def _report_termination(self, child: Child, request: Request) -> None:
         """Tell a request that its child has died after a signal from the main process."""
