@@ -52,6 +52,12 @@ groups:
         annotations:
           summary: "{{ $labels.tenant }} uses {{ $value | humanizePercentage }} of the slot time of {{ $labels.queue }}, while others wait."
 
+      # The retries of an import are not counted, so each of these is work that the app has had to turn away.
+      - alert: CeleryCallsRefused
+        expr: increase(celery_strategies_refused_calls_total[10m]) > 0
+        annotations:
+          summary: "strategies_max_backlog has refused calls for {{ $labels.queue }}. The Tenants page shows whose."
+
       - alert: CeleryQueueStarving
         expr: celery_strategies_starving == 1
         for: 5m

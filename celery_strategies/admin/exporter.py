@@ -115,6 +115,11 @@ METRICS = {
         ("queue", "task"),
         CounterMetricFamily,
     ),
+    "refused_calls_total": Metric(
+        "Calls that strategies_max_backlog has refused, apart from those that have made a resumable job retry.",
+        ("queue",),
+        CounterMetricFamily,
+    ),
     "merged_calls_total": Metric(
         "Calls of unique or debounced tasks that were merged into an equal job.",
         ("queue", "task"),
@@ -291,6 +296,7 @@ class MetricsCollector(Collector):
         yield "stopped_sequences", (queue.name,), stopped
         yield "failed_not_run", (queue.name,), queue.failed_not_run
         yield "failed_dropped_total", (queue.name,), queue.failed_dropped
+        yield "refused_calls_total", (queue.name,), queue.usage_counters.refused_calls
         yield "unique_keys", (queue.name,), queue.unique_keys
         for task, activity in queue.activity_by_task.items():
             # Zeros are exported too, because increase() does not count the first value of a series.

@@ -164,6 +164,8 @@ MAX_USAGE_NAMES = 50
 COUNTED_AT_FIELD = f"{ID_SEPARATOR}at"
 #: In those hashes, the field with the failures of the tenants beyond ``MAX_USAGE_NAMES``.
 OTHER_TENANTS_FIELD = f"{ID_SEPARATOR}others"
+#: In the first of those hashes, the field with the calls that the backlog limit has refused.
+REFUSALS_FIELD = f"{ID_SEPARATOR}refusals"
 #: The defaults of ``Retention``. The age is in seconds.
 RETENTION_MAX_JOBS = 10_000
 RETENTION_MAX_AGE = 30 * 86_400

@@ -161,6 +161,12 @@ def run_script(
         raise
 
 
+def count_refusal(channel: Any, queue: str, tenant: str) -> None:
+    """Add a call that the backlog limit has refused to a queue's statistics, in its first partition."""
+    prefix = get_partition_prefixes(channel, queue)[0]
+    run_script(channel, prefix, "count_refusal", queue, tenant, wait=False)
+
+
 def get_channel_keys(channel: Any, prefix: str) -> Keys:
     """Return the names of a channel's keys under a key prefix."""
     names = KombuNames(*(getattr(channel, name) or "" for name in KombuNames._fields))

@@ -86,6 +86,7 @@ def serialize_tenant(row: TenantRow, whole: UsageByTenant) -> dict[str, object]:
         "weight": {queue: tenant.weight for queue, tenant in row.queues.items()},
         "limit": {queue: serialize_limit(tenant.limit) for queue, tenant in row.queues.items()},
         "full_backlogs": row.full_backlogs,
+        "refused_calls": row.refused_calls,
         "usage": _serialize_usage(row.usage, whole) if row.usage else None,
     }
 

@@ -73,7 +73,7 @@ def tenants(
             note = f"The others have {format_count(queue_snapshot.unlisted)}. To see one, use --tenant."
             print_line(f"{queue_snapshot.name} has too many tenants to list. {note}", err=as_json)
     if as_json:
-        others = [] if tenant or usage.others.is_empty else [TenantRow(OTHERS, usage.others, {})]
+        others = [] if tenant else _build_others(usage)
         print_json([serialize_tenant(row, usage) for row in rows + others])
         return
     if not queues:
@@ -94,6 +94,12 @@ def tenants(
             click.echo()
             print_line(crowding.message)
             print_hint(crowding.hint, indent=2)
+
+
+def _build_others(usage: UsageByTenant) -> list[TenantRow]:
+    """Return a row for the tenants that are not kept by name, unless there are none."""
+    row = TenantRow(OTHERS, usage.others, {}, refused_calls=usage.count_refused_calls(""))
+    return [row] if row.refused_calls or not usage.others.is_empty else []
 
 
 def _print_usage(scope: str, whole: UsageByTenant, max_rows: int, tenant: str | None) -> None:
@@ -142,6 +148,8 @@ def _format_notes(row: TenantRow) -> str | None:
     notes = [_format_by_queue(row, _format_pause)]
     for queue, count in row.full_backlogs.items():
         notes.append(f"backlog full in {queue} ({format_count(count)})")
+    if row.refused_calls:
+        notes.append(f"{format_count(row.refused_calls, 'call')} refused")
     return "; ".join(filter(None, notes)) or None
 
 

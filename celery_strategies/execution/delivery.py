@@ -321,7 +321,7 @@ class TaskDelivery(Delivery):
         """
         if self.progress is Progress.IN_FUNCTION:
             self.progress = Progress.AFTER_FUNCTION
-        end_run()
+        end_run(will_retry=self.has_retried or isinstance(error, Retry))
         try:
             self.hooks.on_return(error)
             self._apply_cancel(error)

@@ -9,6 +9,8 @@ Work that was accepted is never cut, so what happens at the limit depends on who
 The limit is approximate, so that most publishes cost no call to Redis. A process counts a backlog, and may then publish
 1% of the limit before it counts again. It refuses only on a count that it has just made, and never waits for room,
 because the caller may hold the slot that the backlog needs.
+
+Each refusal is added to the queue's statistics, unless it makes a resumable job retry. That is how an import waits.
 """
 
 from __future__ import annotations
@@ -30,7 +32,12 @@ from kombu.exceptions import OperationalError
 from celery_strategies.broker.constants import MAX_COUNTED_MESSAGES
 from celery_strategies.broker.models.ids import normalize_tenant
 from celery_strategies.broker.models.messages import get_section
-from celery_strategies.broker.publish import get_channel_keys, get_partition_prefixes, run_script
+from celery_strategies.broker.publish import (
+    count_refusal,
+    get_channel_keys,
+    get_partition_prefixes,
+    run_script,
+)
 from celery_strategies.errors import BacklogFullError, ImproperlyConfigured
 from celery_strategies.publishing.parents import find_parent
 from celery_strategies.publishing.tenant import (
@@ -91,7 +98,9 @@ class Run:
 
     def __init__(self, *, is_resumable: bool) -> None:
         self.has_ended = False
-        self._is_resumable = is_resumable
+        self.is_resumable = is_resumable
+        #: Adds the last refusal of a resumable job to the statistics. It is not called if the job retries.
+        self.report_refusal: Callable[..., None] | None = None
         self._stage = _Stage.NO_ITEMS
         #: Whether this run has finished an item.
         self._has_progressed = False
@@ -129,7 +138,7 @@ class Run:
     def _is_import(self, backlog: BacklogId, tenant: str | None, *, is_retry: bool) -> bool:
         """Return whether a resumable job feeds a backlog. The mail at the end of a long export does not."""
         is_first_call_after_work = self._has_progressed and backlog not in self._published
-        if not self._is_resumable or is_first_call_after_work:
+        if not self.is_resumable or is_first_call_after_work:
             return False
         # A retry that begins with this call has probably been waiting for the backlog.
         return backlog.tenant == tenant or (is_retry and not self._published)
@@ -200,11 +209,13 @@ def begin_run(task: Task, *, keeps_checkpoints: bool) -> None:
         _current_run.set(Run(is_resumable=is_resumable))
 
 
-def end_run() -> None:
-    """Treat the following publishes of the job as Celery's."""
+def end_run(*, will_retry: bool = False) -> None:
+    """Treat the following publishes of the job as Celery's. Unless the job will retry, report its last refusal."""
     if run := _current_run.get():
         run.has_ended = True
         _current_run.set(None)
+        if run.report_refusal and not will_retry:
+            run.report_refusal()
 
 
 def get_run() -> Run | None:
@@ -408,10 +419,30 @@ class BacklogLimit:
         count = self._count_or_log(producer, backlog, limit - size)
         if count and count.known + size > limit:
             self._allowances.pop(backlog, None)
+            self._on_refusal(producer, backlog)
             keep_connection_after(producer, BacklogFullError)
             raise BacklogFullError(backlog.tenant, backlog.queue, count.known, limit, size)
         room = limit - count.known - count.in_doubt if count else limit
         _remember(self._allowances, backlog, min(room, int(limit * ALLOWANCE_SHARE)))
+
+    def _on_refusal(self, producer: Producer, backlog: BacklogId) -> None:
+        """Report a refusal. That of a resumable job waits until it is known whether the job retries."""
+        run = get_run()
+        if not (run and run.is_resumable):
+            self._report_refusal(backlog, producer)
+            return
+        if run.report_refusal:  # The job has gone on after its previous refusal.
+            run.report_refusal(producer)
+        run.report_refusal = partial(self._report_refusal, backlog)
+
+    def _report_refusal(self, backlog: BacklogId, producer: Producer | None = None) -> None:
+        """Add a refusal to the queue's statistics. An error is only logged."""
+        try:
+            with self._app.producer_or_acquire(producer) as acquired:
+                count_refusal(_open_channel(acquired), *backlog)
+        except _get_redis_errors() as error:
+            message = "Cannot add a refused call to the statistics of %s: %s"
+            logger.warning(message, backlog.queue, error)
 
     def _record(self, sizes: Sizes) -> None:
         """Count a call that was accepted."""
@@ -423,18 +454,12 @@ class BacklogLimit:
 
     def _count_or_log(self, producer: Any, backlog: BacklogId, max_count: int) -> _Count | None:
         """Return the result of :meth:`_count`, or None if there is none. The publish then goes ahead."""
-        # This imports redis-py, for which a process that never publishes must not pay.
-        from celery_strategies.broker.connection import RedisError
-
-        connection = producer.connection
         # The tests of an app may use Kombu's transport in memory.
-        if connection.transport.driver_type != "redis":
+        if producer.connection.transport.driver_type != "redis":
             return None
         try:
-            # Only one attempt, so that an outage meets the retry policy of the publish.
-            connection.ensure_connection(max_retries=0)
-            return self._count(producer.channel, backlog, max_count)
-        except (RedisError, OperationalError, OSError, ImproperlyConfigured) as error:
+            return self._count(_open_channel(producer), backlog, max_count)
+        except _get_redis_errors() as error:
             message = (
                 "Publishing to %s without strategies_max_backlog, because the count has failed: %s"
             )
@@ -472,6 +497,20 @@ class BacklogLimit:
                 return _Count(count.known, in_doubt=0)  # Counting again would show no more.
             count = count_jobs()
         return count
+
+
+def _open_channel(producer: Any) -> Any:
+    """Return a producer's channel. Connect only once, so that an outage meets the retry policy of the publish."""
+    producer.connection.ensure_connection(max_retries=0)
+    return producer.channel
+
+
+def _get_redis_errors() -> tuple[type[Exception], ...]:
+    """Return the errors of a producer's call to Redis."""
+    # This imports redis-py, for which a process that never publishes must not pay.
+    from celery_strategies.broker.connection import RedisError
+
+    return RedisError, OperationalError, OSError, ImproperlyConfigured
 
 
 def _is_replacement(signature: dict[str, Any]) -> bool:

@@ -112,6 +112,7 @@ class LimitRule(NamedTuple):
 CheckName = Literal[
     "back-off",
     "backlog",
+    "backlog limit",
     "compatibility",
     "connections",
     "consumer class",

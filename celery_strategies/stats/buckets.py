@@ -18,6 +18,7 @@ from typing import NamedTuple, TypeVar
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
 from celery_strategies.stats.models import (
     MAX_PERIOD,
+    Refusals,
     Stats,
     Usage,
     UsageByTenant,
@@ -38,6 +39,8 @@ MIN_SHARE = 0.02
 MIN_SLOT_SECONDS = 1
 #: How many workers a long bucket keeps once it has ended. An hour can have thousands if each job gets a new pod.
 MAX_WORKERS = 200
+#: How many tenants a bucket names among its refusals.
+MAX_REFUSED_TENANTS = 20
 
 
 class Resolution(NamedTuple):
@@ -83,6 +86,8 @@ class Bucket:
     peak_backlog: int = 0
     #: By id. The totals have no workers, since each deploy would add new ones.
     workers: dict[str, WorkerUsage] = field(default_factory=dict)
+    #: As in ``UsageByTenant``.
+    refusals: dict[str, Refusals] = field(default_factory=dict)
 
     def add(self, update: UsageByTenant) -> None:
         """Count an update."""
@@ -93,6 +98,7 @@ class Bucket:
         self.others.add(update.others)
         for task, stats in update.tasks.items():
             self.tasks.setdefault(task, Stats()).add(stats)
+        self._add_refusals(update)
 
     def add_part(self, update: UsageByTenant, start: float, end: float) -> None:
         """Count the slot-seconds of an update that fall between two times, and the rest if the update ends there.
@@ -114,11 +120,20 @@ class Bucket:
         self.add(UsageByTenant(0, 0, tenants, take(update.others), update.tasks if is_last else {}))
         if not is_last:
             return
+        self._add_refusals(update)
         for worker_id, worker in update.workers.items():
             self.workers.setdefault(worker_id, WorkerUsage()).add(worker)
         if update.backlog is not None:
             self.backlog = update.backlog
             self.peak_backlog = max(self.peak_backlog, update.backlog)
+
+    def _add_refusals(self, update: UsageByTenant) -> None:
+        """Count an update's refusals. The tenants that were refused last keep their names, which a finding needs."""
+        for name, refusals in update.refusals.items():
+            self.refusals.setdefault(name, Refusals()).add(refusals)
+        latest = sorted(filter(None, self.refusals), key=lambda name: -self.refusals[name].last_at)
+        for name in latest[MAX_REFUSED_TENANTS:]:
+            self.refusals.setdefault("", Refusals()).add(self.refusals.pop(name))
 
     def _add_scores(self, update: UsageByTenant) -> None:
         """Add an update to the scores. If too many result, all are reduced by the highest that is dropped."""
@@ -159,6 +174,7 @@ class Bucket:
             self.backlog,
             self.peak_backlog,
             self.workers,
+            self.refusals,
         )
 
     def encode(self) -> bytes:
@@ -176,6 +192,7 @@ class Bucket:
         bucket.tenants = {name: Usage.load(usage) for name, usage in bucket.tenants.items()}
         bucket.tasks = {name: Stats.load(stats) for name, stats in bucket.tasks.items()}
         bucket.workers = {key: WorkerUsage.load(worker) for key, worker in bucket.workers.items()}
+        bucket.refusals = {name: Refusals.load(each) for name, each in bucket.refusals.items()}
         return bucket
 
 

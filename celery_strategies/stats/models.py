@@ -262,6 +262,26 @@ class Usage(Figures):
         return self.waits.get_quantile(0.95)
 
 
+@dataclass
+class Refusals(Figures):
+    """The calls of one tenant that ``strategies_max_backlog`` has refused, apart from those of an import that retries.
+
+    Attributes:
+        calls: A group or a batch is one call.
+        last_at: The Unix time of the latest, by the Redis clock.
+    """
+
+    GAUGES = ("last_at",)
+
+    calls: int = 0
+    last_at: float = 0
+
+    def add(self, other: Refusals) -> None:
+        """Add other refusals, and keep the later time."""
+        super().add(other)
+        self.last_at = max(self.last_at, other.last_at)
+
+
 @dataclass(frozen=True)
 class UsageByTenant:
     """The usage of one queue in one period. The heaviest tenants are kept by name, and the others are summed.
@@ -284,6 +304,9 @@ class UsageByTenant:
     peak_backlog: int = 0
     #: The workers that have sent an update, by id.
     workers: dict[str, WorkerUsage] = field(default_factory=dict)
+    #: By tenant. Apart from ``tenants``, because a tenant that is refused may use no slot. If very many are refused,
+    #: some share the empty name.
+    refusals: dict[str, Refusals] = field(default_factory=dict)
 
     @classmethod
     def add_up_queues(cls, parts: Sequence[UsageByTenant]) -> UsageByTenant:
@@ -307,6 +330,7 @@ class UsageByTenant:
             Usage.add_up(part.others for part in parts),
             add_up_by_name(part.tasks for part in parts),
             workers=add_up_by_name(part.workers for part in parts),
+            refusals=add_up_by_name(part.refusals for part in parts),
         )
 
     @cached_property
@@ -326,6 +350,10 @@ class UsageByTenant:
     def get_share(self, usage: Usage) -> float:
         """Return a part of this usage as a fraction of all its slot-seconds, or 0 if there are none."""
         return usage.slot_seconds / self.total.slot_seconds if self.total.slot_seconds else 0
+
+    def count_refused_calls(self, tenant: str) -> int:
+        """Return how many calls of a tenant were refused. The empty name stands for the tenants that are not named."""
+        return self.refusals.get(tenant, Refusals()).calls
 
     def keep_heaviest(self, count: int) -> UsageByTenant:
         """Return the same usage with at most *count* tenants by name."""
@@ -351,6 +379,8 @@ class UsageCounters:
     others: Usage = field(default_factory=Usage)
     #: How the jobs have ended. The task of a job that no worker could run is an empty string.
     tasks: dict[str, Stats] = field(default_factory=dict)
+    #: See ``Refusals``.
+    refused_calls: int = 0
 
     @classmethod
     def add_up(cls, parts: Iterable[UsageCounters]) -> UsageCounters:
@@ -361,6 +391,7 @@ class UsageCounters:
             sort_by_weight(add_up_by_name(part.tenants for part in parts)),
             Usage.add_up(part.others for part in parts),
             add_up_by_name(part.tasks for part in parts),
+            sum(part.refused_calls for part in parts),
         )
 
 

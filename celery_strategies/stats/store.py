@@ -22,11 +22,19 @@ from celery_strategies.broker.constants import (
     COUNTED_AT_FIELD,
     MAX_USAGE_NAMES,
     OTHER_TENANTS_FIELD,
+    REFUSALS_FIELD,
 )
 from celery_strategies.broker.store import Store
 from celery_strategies.stats.buckets import RESOLUTIONS, Bucket, Resolution, Totals
 from celery_strategies.stats.keys import TEMPLATES
-from celery_strategies.stats.models import Stats, Usage, UsageByTenant, UsageCounters, WorkerUsage
+from celery_strategies.stats.models import (
+    Refusals,
+    Stats,
+    Usage,
+    UsageByTenant,
+    UsageCounters,
+    WorkerUsage,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -74,18 +82,19 @@ def get_usage(
         totals.add(update)
     # Not with the latest failures: an update may yet name their tenant, and this counter would then decrease.
     others = Usage.add_up([totals.others])
-    if counted.end:
-        totals.add(counted)
+    for update in counted:
+        totals.add(update)
     recorded_since = math.inf if totals.created_at is None else min(now, totals.created_at)
     intervals = []
     for start, value in zip(starts, values, strict=True):
         if (end := start + resolution.interval) > recorded_since:
             bucket = _decode(queue, Bucket.decode, value)
-            for update in (*updates, counted):
+            for update in (*updates, *counted):
                 bucket.add_part(update, start, end)
             intervals.append(bucket.get_usage(max(start, recorded_since), min(now, end)))
     tenants = totals.get_usage(0, 0).tenants
-    return UsageCounters(totals.total, tenants, others, totals.tasks), intervals
+    refused_calls = Refusals.add_up(totals.refusals.values()).calls
+    return UsageCounters(totals.total, tenants, others, totals.tasks, refused_calls), intervals
 
 
 def find_unsettled_queues(store: Store, queues: Sequence[str]) -> list[str]:
@@ -206,15 +215,34 @@ def _parse_line(queue: str, line: bytes | None) -> list[UsageByTenant]:
         workers={key: WorkerUsage.load(each) for key, each in fields.get("workers", {}).items()},
     )
     counted = _decode(queue, _parse_counts, [[word.encode() for word in flat] for flat in hashes])
-    return [counted, update] if counted.end else [update]
+    return [*counted, update]
 
 
-def _parse_counts(hashes: list[list[bytes]] | None) -> UsageByTenant:
-    """Return an update with what the scripts have counted in the two hashes of ``_stats.lua``."""
+def _parse_counts(hashes: list[list[bytes]] | None) -> list[UsageByTenant]:
+    """Return what the scripts have counted in the two hashes of ``_stats.lua``, as updates."""
     outcomes, failures = (
-        {key.decode(errors="replace"): int(n) for key, n in zip(flat[::2], flat[1::2], strict=True)}
+        {key.decode(errors="replace"): n for key, n in zip(flat[::2], flat[1::2], strict=True)}
         for flat in hashes or ([], [])
     )
+    refused = _parse_refusals(outcomes.pop(REFUSALS_FIELD, b"{}"))
+    counted = _parse_outcomes(
+        {name: int(count) for name, count in outcomes.items()},
+        {name: int(count) for name, count in failures.items()},
+    )
+    return [counted, *refused] if counted.end else refused
+
+
+def _parse_refusals(encoded: bytes) -> list[UsageByTenant]:
+    """Return an update for each refused tenant, at the time of its last call. No worker may have run for hours."""
+    updates = []
+    for tenant, (calls, time_ms) in json.loads(encoded.decode(errors="replace")).items():
+        time = time_ms / 1000
+        updates.append(UsageByTenant(time, time, refusals={tenant: Refusals(calls, time)}))
+    return updates
+
+
+def _parse_outcomes(outcomes: dict[str, int], failures: dict[str, int]) -> UsageByTenant:
+    """Return an update with the outcomes of each task, and the failures of each tenant."""
     time = outcomes.pop(COUNTED_AT_FIELD, 0) / 1000
     others = failures.pop(OTHER_TENANTS_FIELD, 0)
     tasks = defaultdict[str, Stats](Stats)

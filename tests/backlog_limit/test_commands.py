@@ -23,7 +23,7 @@ def test_tenants_marks_a_backlog_that_is_full(fill, make_worker, command, state)
         worker.run_sidecar()
     [line] = [line for line in command("tenants").splitlines() if "backlog full" in line]
     assert line.startswith("acme ")
-    assert line.endswith("backlog full in rows (3 jobs)")
+    assert line.endswith("backlog full in rows (3 jobs); 1 call refused")
     marks = {row["name"]: row["full_backlogs"] for row in json.loads(command("tenants --json"))}
     assert {name: queues for name, queues in marks.items() if queues} == {"acme": {"rows": 3}}
     assert "backlog full" not in command("tenants --queue jobs")

@@ -127,6 +127,20 @@ tests:
           - exp_labels: { queue: mail }
             exp_annotations: { summary: The slowest 5 % of the jobs of mail wait for more than 33m 20s. }
 
+  - name: Refused calls alert for ten minutes, and only in their queue
+    interval: 1m
+    input_series:
+      - { series: 'celery_strategies_refused_calls_total{queue="imports"}', values: 0x5 1x60 }
+      - { series: 'celery_strategies_refused_calls_total{queue="mail"}', values: 7x60 }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: CeleryCallsRefused }
+      - eval_time: 7m
+        alertname: CeleryCallsRefused
+        exp_alerts:
+          - exp_labels: { queue: imports }
+            exp_annotations: { summary: strategies_max_backlog has refused calls for imports. The Tenants page shows whose. }
+      - { eval_time: 20m, alertname: CeleryCallsRefused }
+
   - name: Redis is down
     interval: 1m
     input_series:

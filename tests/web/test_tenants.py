@@ -9,6 +9,7 @@ from datetime import datetime, timezone
 
 import pytest
 
+from celery_strategies import BacklogFullError
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.models.ids import normalize_tenant
 from tests.admin import conftest as admin_fixtures
@@ -300,3 +301,19 @@ def test_the_overview_shows_arrivals_run_times_and_slots(
     assert charts["run-time"]["mean"] == [14, None]
     [row] = client.read_rows("workers")
     assert "2 of 2 0 - -" in row
+
+
+def test_refused_calls_are_on_the_overview_and_on_the_pages_of_tenants(
+    app, clock, send_for_tenants, send, client
+):
+    app.conf.update(strategies_fair_share=True, strategies_max_backlog=2)
+    send_for_tenants({"acme": 2, "bolt": 1})
+    for _ in range(3):
+        with pytest.raises(BacklogFullError):
+            send("a", tenant="acme")
+    assert (
+        "backlog limit strategies_max_backlog is refusing new jobs of acme in jobs" in client.read()
+    )
+    assert "acme backlog full in jobs (2 jobs) 3 calls refused" in client.read("tenants")
+    assert client.read("tenants").count("refused") == 1
+    assert "has refused 3 calls of this tenant" in client.read("tenant?name=acme")

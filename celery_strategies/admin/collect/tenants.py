@@ -43,6 +43,8 @@ class TenantRow:
     queues: dict[str, TenantState]
     #: Its waiting and scheduled jobs in each queue in which those have reached ``strategies_max_backlog``.
     full_backlogs: Mapping[str, int] = field(default_factory=dict)
+    #: How many of its calls that limit has refused in the range.
+    refused_calls: int = 0
 
     @property
     def wait(self) -> Wait | None:
@@ -63,7 +65,7 @@ class TenantRow:
 def build_rows(
     queues: Iterable[Queue], usage: UsageByTenant, full: FullBacklogs
 ) -> list[TenantRow]:
-    """Return the tenants that have usage or jobs, heaviest first."""
+    """Return the tenants that have usage, jobs or refused calls, heaviest first."""
     live = defaultdict[str | None, dict[str, TenantState]](dict)
     full_backlogs = defaultdict[str | None, dict[str, int]](dict)
     for queue in queues:
@@ -71,9 +73,16 @@ def build_rows(
             live[name][queue.name] = tenant
         for name, count in full.get(queue.name, {}).items():
             full_backlogs[name][queue.name] = count
-    names = {*live, *usage.tenants, *full_backlogs}
+    names = {*live, *usage.tenants, *full_backlogs, *filter(None, usage.refusals)}
     rows = [
-        TenantRow(name, usage.tenants.get(name), live[name], full_backlogs[name]) for name in names
+        TenantRow(
+            name,
+            usage.tenants.get(name),
+            live[name],
+            full_backlogs[name],
+            usage.count_refused_calls(name) if name else 0,
+        )
+        for name in names
     ]
     return sorted(rows, key=lambda row: row.sort_key)
 

@@ -17,5 +17,6 @@ from celery_strategies.admin.diagnosis import memory as memory
 from celery_strategies.admin.diagnosis import order as order
 from celery_strategies.admin.diagnosis import partitions as partitions
 from celery_strategies.admin.diagnosis import probes as probes
+from celery_strategies.admin.diagnosis import refusals as refusals
 from celery_strategies.admin.diagnosis import setup as setup
 from celery_strategies.admin.diagnosis import throttling as throttling

@@ -45,7 +45,8 @@ def show_tenant() -> Response:
     queues = snapshot.select_tenant_queues()
     live = {queue.name: queue.tenants[name] for queue in queues if name in queue.tenants}
     full = {queue: counts[name] for queue, counts in _get_full_backlogs().items() if name in counts}
-    row = TenantRow(name, charts.whole.tenants.get(name), live, full)
+    whole = charts.whole
+    row = TenantRow(name, whole.tenants.get(name), live, full, whole.count_refused_calls(name))
     return render("tenant.html", queues=queues, row=row, charts=charts, findings=findings)
 
 

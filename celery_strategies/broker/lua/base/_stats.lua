@@ -3,6 +3,8 @@
 --
 -- One hash has a field `<counter>:<run time bucket>:<task>` for each count, and `run_time::<task>` for the total run
 -- time in microseconds. Another has the failures by tenant.
+--
+-- Producers add one field to the first hash: the refused calls, as JSON `{tenant: [calls, time of the last in ms]}`.
 local stats = { TTL_MS = 7 * clock.DAY_MS }
 
 -- Count a failure for the tenant of a subqueue. The names in the hash are bounded.
@@ -41,6 +43,20 @@ end
 -- Add 1 to a counter of a task. `Stats` in stats/models.py lists the counters.
 function stats.count(queue, counter, task)
   stats.record(queue, '0 ' .. counter .. '::' .. require('text').cut(task, constants.MAX_TASK_NAME_BYTES))
+end
+
+-- Count a call that the backlog limit has refused. The tenants beyond MAX_USAGE_NAMES share the empty name.
+function stats.count_refusal(queue, tenant)
+  local key = keys.stats(queue)
+  local refusals = commands.decode(call('HGET', key, constants.REFUSALS_FIELD), key) or {}
+  local names = 0
+  for _ in pairs(refusals) do
+    names = names + 1
+  end
+  local name = (refusals[tenant] or names < constants.MAX_USAGE_NAMES) and tenant or ''
+  refusals[name] = { (refusals[name] or { 0 })[1] + 1, clock.now_ms }
+  call('HSET', key, constants.REFUSALS_FIELD, cjson.encode(refusals))
+  call('PEXPIRE', key, stats.TTL_MS)
 end
 
 -- Delete a queue's counts.
