@@ -71,15 +71,16 @@ class Monitor:
                 self.pollers[task_id] += 1
             elif task_id in self.pollers and text.startswith("task_postrun"):
                 del self.pollers[task_id]
-                self._note_change()
+                self.note_change()
             elif task_id not in self._service_ids:
-                self._note_change()
+                self.note_change()
                 if text == "task_prerun":
                     self._running[task_id] = int(pid)
                 elif text.startswith("task_postrun"):
                     self._running.pop(task_id, None)
 
-    def _note_change(self) -> None:
+    def note_change(self) -> None:
+        """Make each chord poll again before the worker counts as idle."""
         self._changes += 1
         self.pollers = dict.fromkeys(self.pollers, 0)
 
@@ -258,6 +259,9 @@ class Run:
     def _make_calls(self, moment: Moment) -> None:
         for call in self.program.get_calls(moment):
             self.replies.append(f"{call}: {self._call(call)}".replace(self.prefix, ""))
+            # A revoke may store the state of a job that has ended. Only a chord's next polls would show that.
+            self.monitor.read()
+            self.monitor.note_change()
             self._wait_until_idle()
 
     def _call(self, call: Call) -> object:
