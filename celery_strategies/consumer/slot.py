@@ -175,12 +175,18 @@ class Slot:
         return self.context.awaits_confirmation(self.index)
 
     def send_last_ack(self) -> None:
-        """Send the pending ack of a slot that will not fetch again. Give up when :meth:`call_with_retry` does."""
+        """Send the pending ack of a stopping worker's only slot. Give up when :meth:`call_with_retry` does."""
         if tag := self.pending_ack:
             with suppress(ConnectionLost):
                 self.call_with_retry(
                     lambda store: store.ack(tag, stats_entry=self.state.stats_entry)
                 )
+
+    def try_last_ack(self) -> None:
+        """Make one attempt to send the pending ack. If that fails, the pool acks the job as it reaps the slot."""
+        if tag := self.pending_ack:
+            with suppress(*REDIS_ERRORS), self.stores.acquire() as store:
+                store.ack(tag, stats_entry=self.state.stats_entry)
                 self.state.label = b""  # A stopping worker need not wait for Redis for this job.
 
     def on_redis_error(self, error: Exception) -> None:

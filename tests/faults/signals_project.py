@@ -9,7 +9,7 @@ import socket
 import time
 from typing import Any
 
-from celery import Task
+from celery import Task, signals
 
 from celery_strategies.worker.pools import process_slot
 from celery_strategies.worker.pools.child import Child
@@ -32,6 +32,11 @@ if app.conf.get("signals_late"):
     Child.send_signal = send_signal_late  # type: ignore[assignment,method-assign]
 if app.conf.get("waits_for_threads"):
     process_slot.SHUTDOWN_THREAD_TIMEOUT = process_slot.REPLACEMENT_THREAD_TIMEOUT = 600
+
+
+@signals.worker_process_shutdown.connect
+def flush_reports(**_: object) -> None:
+    os.write(1, b"The exit hook has run\n")
 
 
 @app.task(name="receive", acks_late=True)

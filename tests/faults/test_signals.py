@@ -104,7 +104,8 @@ def test_terminates_that_race_with_the_end_of_their_job_end_no_other(
     entries = log.wait(2 * count, timeout=90)
     # A job that a signal had ended would start again, or would not be done.
     assert sorted(entries) == sorted(f"{n}{end}" for n in range(count) for end in ("", " done"))
-    assert "Terminating" in worker.log()
+    # Neither always too early nor always too late.
+    assert count / 20 < worker.log().count("Terminating") < count
 
 
 @pytest.mark.parametrize("task", ["ends", "gated"], ids=["early ack", "late ack"])
@@ -124,3 +125,19 @@ def test_an_exiting_child_acks_its_last_job_before_it_waits_for_threads(
     assert get_child_pids(worker) == children
     assert not worker.open_table().get_unsettled_labels()
     assert worker.open_table().worker.stopping == (cause == "shutdown")
+
+
+@pytest.mark.parametrize("mode", ["cut", "silent"])
+def test_an_exiting_child_runs_its_exit_hooks_although_it_cannot_ack(
+    app, redis, broker, proxy, start_worker, log, mode
+):
+    worker = start_worker(project=PROJECT, broker_url=proxy.url, strategies_lease=600)
+    app.send_task("ends", ["job"], ignore_result=True)
+    log.wait(1)
+    worker.begin_shutdown()
+    proxy.set_mode(mode)
+    redis.client.set("gate", 1)
+    worker.wait_for_line("The exit hook has run")
+    proxy.set_mode("healthy")
+    assert worker.wait() == 0
+    assert not broker.client.exists("strategies:records")

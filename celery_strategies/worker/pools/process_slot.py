@@ -242,7 +242,8 @@ class SlotWorker(Worker):
             consumer.slot.state.pid = os.getpid()
             consumer.run()
             # The main process would ack only after the exit hooks and the wait for threads. A deploy may not wait.
-            consumer.slot.send_last_ack()
+            # The hooks flush error reports, so they must not wait out an outage of Redis either.
+            consumer.slot.try_last_ack()
         sys.exit(consumer.exit_code)
 
     def _exit(self, pid: int, exit_code: int) -> NoReturn:
