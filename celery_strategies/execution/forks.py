@@ -22,19 +22,26 @@ _forking_thread = threading.local()
 def reset_signals_in_forks() -> None:
     """Make every later fork of this process drop the worker's signal handlers. Those of the app are kept."""
     os.register_at_fork(
-        before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_reset_signals
+        before=_block_signals, after_in_parent=unblock_signals, after_in_child=_reset_signals
     )
 
 
 def _block_signals() -> None:
     """Delay the worker's signals in the calling thread."""
     signals = [getattr(signal, name) for name in _WORKER_SIGNALS]
-    _forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+    _forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    signal.pthread_sigmask(signal.SIG_BLOCK, signals)
 
 
-def _unblock_signals() -> None:
-    """Undo :func:`_block_signals`."""
-    signal.pthread_sigmask(signal.SIG_SETMASK, _forking_thread.mask)
+def unblock_signals() -> None:
+    """Undo :func:`_block_signals`, if the calling thread is forking.
+
+    A signal handler must call this before it raises. Another thread can take a signal that this one has blocked, and
+    the handler's exception could then skip the hook that follows the fork. No later signal would reach this thread.
+    """
+    if (mask := getattr(_forking_thread, "mask", None)) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        _forking_thread.mask = None
 
 
 def _reset_signals() -> None:
@@ -47,7 +54,7 @@ def _reset_signals() -> None:
                 # Ctrl-C reaches all processes of a terminal, and a warm shutdown must let the job finish.
                 signal.signal(signum, _ignore if signum == signal.SIGINT else signal.SIG_DFL)
     finally:
-        _unblock_signals()
+        unblock_signals()
 
 
 def _ignore(*_: object) -> None:

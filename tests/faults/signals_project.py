@@ -11,6 +11,7 @@ from typing import Any
 
 from celery import Task, signals
 
+from celery_strategies.execution import forks
 from celery_strategies.worker.pools import process_slot
 from celery_strategies.worker.pools.child import Child
 from tests.faults.project import client, wait_for_gate
@@ -49,6 +50,19 @@ def receive() -> None:
             ours.recv(1)
         finally:
             os.write(1, b"The job has unwound\n")
+
+
+@app.task(name="interrupt_fork")
+def interrupt_fork() -> None:
+    """Get a soft time limit in the middle of a fork, and log whether the thread still blocks any signal."""
+    forks._block_signals()
+    try:
+        while (
+            True
+        ):  # The idle thread takes the signal. This one runs the handler between two lines.
+            time.sleep(0.01)
+    finally:
+        write(f"{len(signal.pthread_sigmask(signal.SIG_BLOCK, ()))} blocked")
 
 
 @app.task(name="first")

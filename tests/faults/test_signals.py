@@ -57,6 +57,12 @@ def test_a_time_limit_unwinds_a_job_that_waits(start_waiting_jobs, limit):
     worker.wait_for_line(UNWOUND, SLOTS)
 
 
+def test_a_soft_time_limit_during_a_fork_leaves_no_signal_blocked(app, start_worker, log):
+    start_worker(project=PROJECT)
+    app.send_task("interrupt_fork", soft_time_limit=0.5, ignore_result=True)
+    assert log.wait(1) == ["0 blocked"]
+
+
 def test_a_forced_cancel_unwinds_a_job_that_waits(start_waiting_jobs, command):
     worker, _ = start_waiting_jobs()
     command("jobs cancel --task receive --terminate --force")

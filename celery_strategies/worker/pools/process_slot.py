@@ -32,6 +32,7 @@ from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import coroutines
 from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, Trace
+from celery_strategies.execution.forks import unblock_signals
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.runner import TaskConsumer, TaskRunner
 from celery_strategies.execution.shield import defer
@@ -145,6 +146,7 @@ class ProcessConsumer(TaskConsumer):
 
     def on_soft_timeout(self, signum: int, frame: FrameType | None) -> None:
         """Raise SoftTimeLimitExceeded in the running job, unless the signal was meant for an earlier job."""
+        unblock_signals()
         state = self.slot.state
         delivery: ProcessDelivery | None = self.delivery
         if delivery is None or state.soft_timeout_job != state.job:
