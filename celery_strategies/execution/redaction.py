@@ -6,6 +6,7 @@ Celery then stores only the changed message. The records of failed and retried j
 
 from __future__ import annotations
 
+import sys
 import traceback
 from collections.abc import Iterator
 from types import TracebackType
@@ -48,11 +49,14 @@ def redact_message(owner: BackendOwner, error: BaseException, text: str) -> str 
         default: Any = Backend.prepare_exception
         if getattr(backend.prepare_exception, "__func__", None) is default:
             return None
-        for each in (*_iter_chain(error), Exception(text)):
-            # The original first, because an override may change the exception in place.
-            original = _read_message(default(backend, each))
-            if _read_message(backend.prepare_exception(each)) != original:
-                return _read_message(backend.prepare_exception(error))
+        # The default goes first, because an override may change an exception in place.
+        is_changed = any(
+            _read_message(default(backend, each)) != _read_message(backend.prepare_exception(each))
+            for each in (*_iter_chain(error), Exception(text))
+        )
+        # It may have done that already, when Celery stored the result. The text is then older than the exception.
+        if is_changed or get_message(error) not in text:
+            return _read_message(backend.prepare_exception(error))
     except Exception as failure:  # From the app's backend. The job must be kept all the same.
         logger.warning(
             "Keeping a %s without its message, because the result backend has raised %s",
@@ -88,13 +92,18 @@ def redact_traceback(owner: BackendOwner, error: BaseException, frames: Tracebac
     return CHAIN_SEPARATOR.join(reversed(parts))
 
 
-def _iter_chain(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an exception and those that a traceback would show above it, the latest first."""
+def _iter_chain(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception and the others that its traceback shows: its causes, and the members of a group."""
+    pending: list[BaseException | None] = [error]
     seen = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        yield error
-        error = error.__cause__ if error.__suppress_context__ else error.__context__
+    while pending:
+        each = pending.pop()
+        if each is not None and id(each) not in seen:
+            seen.add(id(each))
+            yield each
+            pending.append(each.__cause__ if each.__suppress_context__ else each.__context__)
+            if sys.version_info >= (3, 11) and isinstance(each, BaseExceptionGroup):  # noqa: F821
+                pending += each.exceptions
 
 
 def _read_message(prepared: object) -> str:

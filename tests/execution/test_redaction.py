@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 
 import pytest
 from celery.backends.redis import RedisBackend
@@ -34,6 +35,15 @@ class RedactingInPlace(RedisBackend):
     def prepare_exception(self, exc, serializer=None):
         exc.args = tuple(map(hide, exc.args))
         return exc
+
+
+class RedactingByType(RedisBackend):
+    """Changes one kind of exception in place, and so has nothing to change when it is asked again."""
+
+    def prepare_exception(self, exc, serializer=None):
+        if isinstance(exc, ConnectionError):
+            exc.args = tuple(map(hide, exc.args))
+        return super().prepare_exception(exc, serializer)
 
 
 class Annotating(RedisBackend):
@@ -68,6 +78,11 @@ def raise_from_cause():
         raise RuntimeError("backup failed") from error
 
 
+def raise_group():
+    errors = [ConnectionError(f"cannot reach {URL}")]
+    raise ExceptionGroup("backups", errors)  # noqa: F821
+
+
 def raise_custom():
     raise ApiError("timeout")
 
@@ -92,10 +107,15 @@ def run(app, redis, make_worker):
     return run
 
 
-@pytest.mark.parametrize("backend_class", [Redacting, RedactingInPlace])
+@pytest.mark.parametrize(
+    ("backend_class", "ignore_result"),
+    [(Redacting, False), (RedactingInPlace, True), (RedactingByType, False)],
+)
 @pytest.mark.parametrize("function", [raise_plain, raise_literal])
-def test_a_failed_job_has_the_message_that_the_backend_prepares(run, backend_class, function):
-    failure = run(backend_class, function).failure
+def test_a_failed_job_has_the_message_that_the_backend_prepares(
+    run, backend_class, ignore_result, function
+):
+    failure = run(backend_class, function, ignore_result=ignore_result).failure
     assert (failure.error, failure.reason) == ("ConnectionError", f"cannot reach {HIDDEN_URL}")
     assert f", in {function.__name__}\n" in failure.traceback
     assert failure.traceback.endswith(f"\nConnectionError: cannot reach {HIDDEN_URL}\n")
@@ -118,6 +138,13 @@ def test_no_other_text_of_an_error_has_the_secret(run, function):
     job = run(Redacting, function)
     assert job.failure
     assert SECRET not in repr(job)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="Python has no ExceptionGroup")
+def test_the_members_of_an_exception_group_are_redacted_too(run):
+    failure = run(RedactingByType, raise_group).failure
+    assert f"ConnectionError: cannot reach {HIDDEN_URL}" in failure.traceback
+    assert SECRET not in repr(failure)
 
 
 def test_a_retry_has_the_message_that_the_backend_prepares(run):

@@ -46,6 +46,7 @@ from celery_strategies.execution.failures import (
     should_keep_failed,
 )
 from celery_strategies.execution.overrides import lost_job_properties
+from celery_strategies.execution.redaction import redact_repr
 from celery_strategies.execution.requests import DetachedJob, decode_leniently
 from celery_strategies.features import get_features
 from celery_strategies.ipc.table import Phase
@@ -394,7 +395,8 @@ class ProcessPool(SlotPool[Child]):
         if job is not None and job.should_requeue:
             super().on_job_lost(tag)
         elif job is None or child.report_error:
-            reason = f"worker lost, and cannot record the outcome: {truncate_line(repr(child.report_error))}"
+            error = child.report_error and redact_repr(self.app, child.report_error)
+            reason = f"worker lost, and cannot record the outcome: {truncate_line(str(error))}"
             store.fail_job(tag, reason, FailureCause.WORKER_LOST, started=True)
         elif self._was_ended_by_shutdown(child, job.request):
             pass  # Unregistering the worker settles all such jobs, in their order.
