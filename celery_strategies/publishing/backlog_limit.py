@@ -99,8 +99,8 @@ class Run:
     def __init__(self, *, is_resumable: bool) -> None:
         self.has_ended = False
         self.is_resumable = is_resumable
-        #: Adds the last refusal of a resumable job to the statistics. It is not called if the job retries.
-        self.report_refusal: Callable[..., None] | None = None
+        #: The last refusal of a resumable job. It is added to the statistics later, unless the job retries.
+        self.unreported_refusal: tuple[BacklogLimit, BacklogId] | None = None
         self._stage = _Stage.NO_ITEMS
         #: Whether this run has finished an item.
         self._has_progressed = False
@@ -214,8 +214,9 @@ def end_run(*, will_retry: bool = False) -> None:
     if run := _current_run.get():
         run.has_ended = True
         _current_run.set(None)
-        if run.report_refusal and not will_retry:
-            run.report_refusal()
+        if run.unreported_refusal and not will_retry:
+            limit, backlog = run.unreported_refusal
+            limit.report_refusal(backlog)
 
 
 def get_run() -> Run | None:
@@ -429,13 +430,14 @@ class BacklogLimit:
         """Report a refusal. That of a resumable job waits until it is known whether the job retries."""
         run = get_run()
         if not (run and run.is_resumable):
-            self._report_refusal(backlog, producer)
+            self.report_refusal(backlog, producer)
             return
-        if run.report_refusal:  # The job has gone on after its previous refusal.
-            run.report_refusal(producer)
-        run.report_refusal = partial(self._report_refusal, backlog)
+        if run.unreported_refusal:  # The job has gone on after that one.
+            limit, earlier = run.unreported_refusal
+            limit.report_refusal(earlier, producer if limit is self else None)
+        run.unreported_refusal = self, backlog
 
-    def _report_refusal(self, backlog: BacklogId, producer: Producer | None = None) -> None:
+    def report_refusal(self, backlog: BacklogId, producer: Producer | None = None) -> None:
         """Add a refusal to the queue's statistics. An error is only logged."""
         try:
             with self._app.producer_or_acquire(producer) as acquired:

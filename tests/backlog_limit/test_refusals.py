@@ -11,7 +11,7 @@ from celery import group
 from celery_strategies import BacklogFullError, Client, checkpointed
 from celery_strategies.admin.diagnosis.doctor import Checker
 from celery_strategies.admin.diagnosis.refusals import MAX_REFUSAL_AGE
-from celery_strategies.broker.constants import MAX_USAGE_NAMES
+from celery_strategies.broker.constants import MAX_USAGE_NAMES, REFUSALS_FIELD
 from tests.admin.test_exporter import scrape
 from tests.backlog_limit.project import FEEDS
 
@@ -38,7 +38,7 @@ def test_one_finding_names_the_tenants_and_their_queues(app, clock, fill, find, 
     [finding] = find()
     assert finding.message.startswith(
         "strategies_max_backlog is refusing new jobs of acme in rows, bolt in jobs. "
-        "It has refused 3 of their calls lately, the last one 0.0 s ago"
+        "The last refusal was 0.0 s ago"
     )
     assert finding.hint == "celery strategies jobs list --queue rows --tenant acme"
     assert "WARN  backlog limit: " in command("status")
@@ -78,14 +78,18 @@ def test_tenants_counts_the_refusals_after_the_backlog_has_drained(
     assert [row["refused_calls"] for row in json.loads(command("tenants --json"))] == [2]
 
 
-def test_any_number_of_tenants_are_counted_in_bounded_memory(app, clock, fill, find, make_worker):
-    worker = make_worker("rows")
+@pytest.mark.parametrize("has_worker", [True, False])
+def test_any_number_of_tenants_are_counted_in_bounded_memory(
+    app, redis, clock, fill, find, make_worker, has_worker
+):
     count = MAX_USAGE_NAMES + 10
     for number in range(count):
         fill(f"tenant{number}")
-    worker.drain()
+    if has_worker:
+        make_worker("rows").drain()
     clock.advance(1)
     fill("latest")
+    assert len(json.loads(redis.client.hget("strategies:{rows}:stats", REFUSALS_FIELD))) < count
     with Client(app) as client:
         refusals = client.get_snapshot().queues["rows"].usage.refusals
     assert "latest" in refusals

@@ -315,5 +315,8 @@ def test_refused_calls_are_on_the_overview_and_on_the_pages_of_tenants(
         "backlog limit strategies_max_backlog is refusing new jobs of acme in jobs" in client.read()
     )
     assert "acme backlog full in jobs (2 jobs) 3 calls refused" in client.read("tenants")
-    assert client.read("tenants").count("refused") == 1
+    assert "In this range, strategies_max_backlog has refused 3 calls of acme ." in client.read(
+        "tenants"
+    )
+    assert client.read("tenants").count("refused") == 2
     assert "has refused 3 calls of this tenant" in client.read("tenant?name=acme")

@@ -29,7 +29,16 @@ def list_tenants() -> Response:
     rows = build_rows(queues, charts.whole, _get_full_backlogs())
     table = build_table(rows, columns.USAGE_COLUMNS)
     crowding = {finding.target["tenant"] for finding in _get_crowding()}
-    return render("tenants.html", table=table, queues=queues, charts=charts, crowding=crowding)
+    # These are listed apart, because a tenant that is refused may have used no slot, and so be on the last page.
+    refused = sorted((row for row in rows if row.refused_calls), key=lambda row: -row.refused_calls)
+    return render(
+        "tenants.html",
+        table=table,
+        queues=queues,
+        charts=charts,
+        crowding=crowding,
+        refused=refused,
+    )
 
 
 @blueprint.get("/tenant")

@@ -45,16 +45,30 @@ function stats.count(queue, counter, task)
   stats.record(queue, '0 ' .. counter .. '::' .. require('text').cut(task, constants.MAX_TASK_NAME_BYTES))
 end
 
--- Count a call that the backlog limit has refused. The tenants beyond MAX_USAGE_NAMES share the empty name.
+-- Count a call that the backlog limit has refused. If too many tenants are named, the one that was refused
+-- longest ago joins the empty name. Without a worker, nothing else ever removes a name.
 function stats.count_refusal(queue, tenant)
   local key = keys.stats(queue)
   local refusals = commands.decode(call('HGET', key, constants.REFUSALS_FIELD), key) or {}
-  local names = 0
-  for _ in pairs(refusals) do
-    names = names + 1
+  local function add(name, calls, time_ms)
+    local earlier_calls, earlier_ms = unpack(refusals[name] or { 0, 0 })
+    refusals[name] = { earlier_calls + calls, math.max(earlier_ms, time_ms) }
   end
-  local name = (refusals[tenant] or names < constants.MAX_USAGE_NAMES) and tenant or ''
-  refusals[name] = { (refusals[name] or { 0 })[1] + 1, clock.now_ms }
+  add(tenant, 1, clock.now_ms)
+  local others = 0
+  local oldest
+  for name, refused in pairs(refusals) do
+    if name ~= '' and name ~= tenant then
+      others = others + 1
+      if not oldest or refused[2] < refusals[oldest][2] then
+        oldest = name
+      end
+    end
+  end
+  if others >= constants.MAX_USAGE_NAMES then
+    add('', unpack(refusals[oldest]))
+    refusals[oldest] = nil
+  end
   call('HSET', key, constants.REFUSALS_FIELD, cjson.encode(refusals))
   call('PEXPIRE', key, stats.TTL_MS)
 end
