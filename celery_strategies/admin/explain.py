@@ -276,10 +276,10 @@ def _describe_reservation(
         _, acked_early = store.get_reserved_message(tag)
         description = f"was running on {worker.name}, which is dead"
         if acked_early:
-            grace = format_duration(worker.get_remaining_grace(snapshot.now), 0)
+            grace = format_duration(worker.get_time_until_failure(snapshot.now), 0)
             return (
                 f"{description}. The job was acknowledged when it started, so it is kept as failed unless the worker "
-                f"returns within {grace} (strategies_lost_job_grace)"
+                f"returns within about {grace} (see strategies_lost_job_grace)"
             )
         return f"{description}. Any live worker with -P strategies requeues the job"
     run_time = format_duration(snapshot.now - tag.fetched_at_us / 1_000_000)

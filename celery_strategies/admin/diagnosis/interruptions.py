@@ -86,9 +86,9 @@ def check_workers(snapshot: Snapshot) -> Iterator[Finding]:
             )
         hint = "read the logs of the worker and of its machine, and start it again if it is not replaced"
         if jobs:
-            is_recovered = all(_has_live_peer(snapshot, worker) for worker in dead)
-            message += f". {_describe_fate(dead, snapshot.now, is_recovered=is_recovered)}"
-            if not is_recovered:
+            has_live_peer = all(_has_live_peer(snapshot, worker) for worker in dead)
+            message += f". {_describe_fate(dead, snapshot.now, has_live_peer=has_live_peer)}"
+            if not has_live_peer:
                 hint = "start a worker with -P strategies, or for stock workers run `celery strategies rollback`"
         yield Finding.warning("dead worker", message, hint).affecting(jobs)
 
@@ -99,20 +99,26 @@ def _has_live_peer(snapshot: Snapshot, worker: RegisteredWorker) -> bool:
     return any(other.is_alive for other in part.workers)
 
 
-def _describe_fate(dead: list[RegisteredWorker], now: float, *, is_recovered: bool) -> str:
-    """Say what will become of the jobs of dead workers, and when. *is_recovered* is False without a live worker."""
+def _describe_fate(dead: list[RegisteredWorker], now: float, *, has_live_peer: bool) -> str:
+    """Say what will become of the jobs of dead workers, and by when."""
+
+    def within(seconds: float) -> str:
+        since = "" if has_live_peer else " of the next worker's start"
+        return f"within about {format_duration(seconds, 0)}{since}"
+
+    # One entry for each job.
     acked = [worker for worker in dead for job in worker.running_jobs if job.is_acked]
-    unacked = sum(len(worker.running_jobs) for worker in dead) - len(acked)
+    unacked = [worker for worker in dead for job in worker.running_jobs if not job.is_acked]
     sentences = []
     if unacked:
-        when = "in a moment" if is_recovered else "once another worker runs"
-        sentences.append(f"{format_count(unacked)} will be requeued {when}")
+        # A worker that has just started gives the others one lease before it recovers their jobs.
+        delay = max(worker.lease for worker in unacked)
+        sentences.append(f"{len(unacked):,} will be requeued {within(delay)}")
     if acked:
-        grace = format_duration(max(worker.get_remaining_grace(now) for worker in acked), 0)
-        when = f"in about {grace}" if is_recovered else f"about {grace} after another worker starts"
+        delay = max(worker.get_time_until_failure(now) for worker in acked)
         sentences.append(
-            f"{format_count(len(acked))} without acks_late will not run again. "
-            f"Unless their worker returns, such jobs fail {when}"
+            f"{len(acked):,} without acks_late will fail {within(delay)}, unless the worker was only cut off "
+            "and returns. You can retry a job once it has failed"
         )
     return ". ".join(sentences)
 

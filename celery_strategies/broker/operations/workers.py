@@ -45,10 +45,13 @@ class RegisteredWorker(WorkerInfo):
             return "stopping"
         return "alive" if self.ready else "starting"
 
-    def get_remaining_grace(self, now: float) -> float:
-        """Return the seconds until a dead worker's acked jobs fail. They begin when a live worker finds it dead."""
+    def get_time_until_failure(self, now: float) -> float:
+        """Return in how many seconds a dead worker's acked jobs will have failed, if another worker runs.
+
+        The grace period begins when that worker finds this one dead, which can take it one lease.
+        """
         if self.grace_ends_at is None:
-            return self.lost_job_grace
+            return self.lease + self.lost_job_grace
         return max(0, self.grace_ends_at - now)
 
 

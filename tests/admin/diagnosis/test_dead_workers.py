@@ -28,22 +28,23 @@ def describe(app, clock, make_worker, send):
 
 
 def test_nothing_happens_without_another_worker(describe):
-    assert describe() == (
-        "3 jobs. 1 job will be requeued once another worker runs. 2 jobs without acks_late will not run again. "
-        "Unless their worker returns, such jobs fail about 5 min after another worker starts"
+    assert describe().startswith(
+        "3 jobs. 1 will be requeued within about 10 s of the next worker's start. "
+        "2 without acks_late will fail within about 5 min of the next worker's start, unless "
     )
 
 
-def test_the_jobs_fail_when_the_finding_has_said(app, clock, describe, make_worker, command):
+def test_the_jobs_are_requeued_and_fail_when_the_finding_has_said(
+    clock, describe, make_worker, command
+):
     other = make_worker("other")
-    assert describe().startswith("3 jobs. 1 job will be requeued in a moment. 2 jobs without")
-    other.run_for(clock, 250)
-    assert describe() == (
-        "2 jobs. 2 jobs without acks_late will not run again. "
-        "Unless their worker returns, such jobs fail in about 60 s"
-    )
+    assert describe().startswith("3 jobs. 1 will be requeued within about 10 s. 2 without")
+    other.run_for(clock, 10)
+    assert describe().startswith("2 jobs. 2 without acks_late will fail within about 5 min, ")
+    other.run_for(clock, 240)
+    assert describe().startswith("2 jobs. 2 without acks_late will fail within about 60 s, ")
     other.run_for(clock, 58)
     assert "No job matches" in command("jobs list --state failed")
-    other.run_for(clock, 6)
+    other.run_for(clock, 4)
     assert describe() == ""
     assert command("jobs list --state failed").count("WorkerLostError") == 2
