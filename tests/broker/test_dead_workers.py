@@ -62,3 +62,8 @@ def test_a_purge_keeps_the_scheduled_jobs_as_after_the_death_of_a_stock_worker(
     assert app.control.purge() == 1
     with Client(app) as client:
         assert client.get_job("scheduled")
+
+
+def test_the_last_live_worker_says_what_stock_workers_cannot_see(dead_worker, make_worker, caplog):
+    make_worker("jobs").context.close()
+    assert "Stock workers cannot see the jobs that this worker leaves in jobs (1)" in caplog.text

@@ -107,8 +107,8 @@ class QueueOperations(BaseStore):
         return None if unread else queued + scheduled + running
 
     def count_stranded(self, queue: str) -> int:
-        """Return how many jobs of a queue stock workers cannot see, or 0 if one of our workers consumes it."""
-        is_consumed = self.connection.execute("EXISTS", self.keys.consumers(queue))
+        """Return how many jobs of a queue stock workers cannot see, or 0 if one of our live workers consumes it."""
+        is_consumed = self.run_script("has_consumer", queue)
         return 0 if is_consumed else self.count_backlog(queue, priorities=()).total
 
     def refresh_reservations_in_batches(self, worker_id: str) -> Iterator[int]:
