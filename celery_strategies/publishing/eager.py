@@ -44,6 +44,8 @@ class _Canvas:
     ended: dict[object, Headers] = field(default_factory=dict)
     #: Set if the current step is a group, whose members do not inherit from each other.
     group_id: object = None
+    #: The custom options of the chords around the current step. Celery passes them on only if it publishes a chord.
+    options: dict[str, Any] = field(default_factory=dict)
 
     def advance(self, group_id: object = None) -> dict[object, Headers]:
         """Begin the next step, or the next member of a group, and return what it inherits: at most one entry."""
@@ -71,12 +73,16 @@ def wrap_canvas_apply(apply: Callable[..., object]) -> Callable[..., object]:
     """Return an ``apply`` whose steps can inherit from each other."""
 
     @wraps(apply)
-    def apply_steps(*args: object, **options: object) -> object:
+    def apply_steps(signature: Any, /, *args: object, **options: object) -> object:
         outer = _current_canvas.get() or _Canvas({})
         # Celery does not use this option in eager mode. Passed on, it would make the steps look like a group.
-        current = _Canvas(outer.advance(options.pop("group_id", None)))
+        current = _Canvas(outer.advance(options.pop("group_id", None)), options=outer.options)
+        if signature.subtask_type == "chord":
+            current.options = (
+                select_custom_options({**signature.options, **options}) | outer.options
+            )
         with _enter(current):
-            result = apply(*args, **options)
+            result = apply(signature, *args, **options)
         outer.ended |= current.ended
         return result
 
@@ -99,7 +105,7 @@ def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
             return apply(task, *args, **options)
         options.update(zip(positional, args, strict=False))
         parent = next(iter(current.advance(options.get("group_id")).values()), None)
-        _add_headers(app, task, settings, options, parent)
+        _add_headers(app, task, settings, options, parent, current.options)
         headers = {settings.tenant_header: None, **options["headers"]}
         current.ended[headers[settings.tenant_header]] = headers
         # What the job itself calls is not a step.
@@ -111,7 +117,12 @@ def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
 
 
 def _add_headers(
-    app: Celery, task: Task, settings: Settings, options: dict[str, Any], parent: Headers | None
+    app: Celery,
+    task: Task,
+    settings: Settings,
+    options: dict[str, Any],
+    parent: Headers | None,
+    chord_options: dict[str, Any],
 ) -> None:
     """Add the headers to the arguments of ``apply``, by describing the call to the sender as a message."""
     args = options.get("args") or ()
@@ -127,7 +138,7 @@ def _add_headers(
         routed = Router(tables, app.amqp.queues, app=app).route(dict(routed), task.name)
     if isinstance(routed.get("queue"), str):
         del routed["queue"]
-    routed |= select_custom_options(options)
+    routed |= select_custom_options(options) | chord_options
     routed |= {"headers": options.get("headers"), PARENT_OPTION: parent}
     links = {"callbacks": "link", "errbacks": "link_error"}
     embed = {key: maybe_list(options.get(name)) for key, name in links.items()}

@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
-from celery import Celery, Task
+from celery import Celery, Task, chord
 
 from celery_strategies.broker.constants import FIRST_SENT_AT_PROPERTY, WORKFLOW_PROPERTY
 from celery_strategies.publishing.errbacks import PARENT_OPTION
@@ -20,6 +20,7 @@ KNOWN_OPTIONS = frozenset(
     (
         *inspect.signature(Celery.send_task).parameters,
         *inspect.signature(Task.apply).parameters,
+        *inspect.signature(chord.apply).parameters,
         *("queue", "exchange", "exchange_type", "routing_key", "priority", "declare"),
         *("serializer", "compression", "delivery_mode", "expiration", "mandatory", "immediate"),
         *("retry", "retry_policy", "timeout", "confirm_timeout", "event_dispatcher"),

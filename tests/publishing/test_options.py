@@ -17,6 +17,9 @@ CALLS = {
     "group": lambda add: group(add.s(), add.s()).apply_async(**OPTIONS),
     "chain": lambda add: chain(add.s().set(**OPTIONS), add.s().set(**OPTIONS)).delay(),
     "chord": lambda add: chord([add.s().set(**OPTIONS)], add.si().set(**OPTIONS)).delay(),
+    "whole chord": lambda add: chord([add.s()], add.si()).apply_async(**OPTIONS),
+    "options of a chord": lambda add: chord([add.s()], add.si()).set(**OPTIONS).delay(),
+    "group in a chain": lambda add: (group(add.s(), add.s()) | add.si()).apply_async(**OPTIONS),
     "stamped": lambda add: stamp(add.s().set(**OPTIONS)).delay(),
 }
 
