@@ -136,7 +136,7 @@ def suggest_name(name: str, known: Iterable[str]) -> str:
     return f"available: {truncate_line(', '.join(known)) or 'none'}"
 
 
-def truncate_line(text: str) -> str:
-    """Join ``text`` into one line and truncate it to ``MAX_QUOTED_LENGTH`` characters."""
+def truncate_line(text: str, max_length: int = MAX_QUOTED_LENGTH) -> str:
+    """Join ``text`` into one line and truncate it to ``max_length`` characters."""
     line = " ".join(text.splitlines())
-    return line if len(line) <= MAX_QUOTED_LENGTH else line[:MAX_QUOTED_LENGTH] + "..."
+    return line if len(line) <= max_length else line[:max_length] + "..."

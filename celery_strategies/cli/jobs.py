@@ -52,9 +52,11 @@ from celery_strategies.cli.output import (
     show_progress_bar,
 )
 from celery_strategies.cli.tables import Cell, Seconds, sanitize
-from celery_strategies.errors import StrategiesError, truncate_line
+from celery_strategies.errors import MAX_QUOTED_LENGTH, StrategiesError, truncate_line
 from celery_strategies.settings import read_settings
 
+#: The characters of a shadow name that a list shows. One long name would widen every row.
+MAX_LISTED_SHADOW = 40
 AGE_HELP = "30s, 10m, 2h, 1d, etc. since the job was published, started, yielded or ended, whichever came last."
 selector_options = combine(
     click.argument("ids", metavar="[TASK_ID]...", nargs=-1),
@@ -185,13 +187,13 @@ def _format_row(job: Job, now: float, with_arguments: bool) -> tuple[Cell, ...]:
     arguments = truncate_line(format_call(job) or "") if with_arguments else None
     run_time = None if job.run_time is None else f"ran {format_run_time(job.run_time)}"
     note = "; ".join(filter(None, (arguments, _describe_progress(job), run_time, note)))
-    task = _add_shadow(job.task or UNKNOWN, job)
+    task = _add_shadow(job.task or UNKNOWN, job, MAX_LISTED_SHADOW)
     return job.id, task, job.queue, job.tenant, job.state.value, age, note
 
 
-def _add_shadow(task: str, job: Job) -> str:
+def _add_shadow(task: str, job: Job, max_length: int = MAX_QUOTED_LENGTH) -> str:
     """Return a task's name with the job's shadow name, as in ``run_job (net.Backup)``."""
-    return f"{task} ({truncate_line(job.shadow)})" if job.shadow else task
+    return f"{task} ({truncate_line(job.shadow, max_length)})" if job.shadow else task
 
 
 def _describe_progress(job: Job) -> str | None:

@@ -32,3 +32,10 @@ def test_the_history_drops_the_shadow_name_of_a_private_task(app, make_worker, c
     job = reset.apply_async(["secret"], shadow="reset secret")
     make_worker(strategies_history=10).drain()
     assert command(f"explain {job.id}").startswith("reset in jobs has succeeded")
+
+
+def test_a_list_shortens_a_long_shadow_name_and_omits_a_useless_one(app, command):
+    for shadow in ("x" * 90, "work"):
+        app.send_task("work", ["a"], task_id=shadow[0], shadow=shadow)
+    assert command("jobs list").count("(") == command("jobs list").count(f"({'x' * 40}...)") == 1
+    assert f"({'x' * 90})" in command("explain x")

@@ -41,6 +41,7 @@ def describe_job(
     envelope = parse_envelope(stored.raw)
     summary = summarize_message(envelope)
     job_id = stored.get_id(summary.task_id)
+    shadow = str(summary.headers.get("shadow") or "")
     fields: dict[str, Any] = {
         "tenant": summary.get_tenant(tenant_header),
         "priority": stored.job_list.priority if stored.job_list else None,
@@ -57,7 +58,7 @@ def describe_job(
         workflow_id=read_workflow_id(envelope),
         group_id=str(summary.headers.get("group") or "") or None,
         task=summary.task,
-        shadow=str(summary.headers.get("shadow") or "") or None,
+        shadow=shadow if shadow not in ("", summary.task) else None,
         queue=queue,
         state=state,
         arguments=summary.arguments,
