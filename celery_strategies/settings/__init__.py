@@ -3,7 +3,11 @@
 This package does not connect to Redis, so it can check a configuration before a deployment.
 """
 
-from celery_strategies.settings.loader import load_settings, read_partial_settings, read_settings
+from celery_strategies.settings.loader import (
+    load_settings,
+    read_settings,
+    read_settings_ignoring_conflicts,
+)
 from celery_strategies.settings.models import (
     ALL_TENANTS,
     CLUSTER_SCHEMES,

@@ -102,7 +102,7 @@ def read_settings(
     return Settings(**values), errors
 
 
-def read_partial_settings(conf: Mapping[str, object]) -> Settings:
+def read_settings_ignoring_conflicts(conf: Mapping[str, object]) -> Settings:
     """Return each setting that is valid alone, even if it requires another that is missing.
 
     A command that loads no Django app misses the ``setup()`` of an ``AppConfig``, and so sees no fair share. The

@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+from celery_strategies import cli
 from tests.support.worker import PYTHONPATH
 
 pytestmark = pytest.mark.slow
@@ -81,3 +82,9 @@ def test_a_command_that_needs_only_redis_loads_no_app(run, make_worker, send, tm
     ):
         run(command)
         assert not (tmp_path / "ready").exists(), command
+
+
+@pytest.mark.parametrize("name", ["exporter", "remove-data"])
+def test_the_other_commands_that_need_only_redis_load_no_app(command, monkeypatch, name):
+    monkeypatch.setattr(cli, "load_django_apps", pytest.fail)
+    command(f"{name} --no-such-option", exit_code=2)

@@ -233,7 +233,8 @@ COMMANDS = {
         "revoked before its eta",
         "terminated while it runs",
         note="A revoke also outlasts a restart, "
-        "and [stops a job at a checkpoint](../operate/lifecycle.md#revoking-a-running-job).",
+        "and [stops a job at a checkpoint](../operate/lifecycle.md#revoking-a-running-job). "
+        "A child whose job survives a terminate is replaced after that job, unless the signal was `SIGUSR1`.",
     ),
     "revoke_by_stamped_headers": same("revoked by a stamp", "terminated by a stamp"),
     "revoked": different("With prefork, it does not list the jobs that have expired."),

@@ -19,7 +19,7 @@ from celery_strategies.admin.snapshot import Queue, Snapshot, TenantState, Wait
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.partitions import PartitionStore
-from celery_strategies.settings import read_partial_settings
+from celery_strategies.settings import read_settings_ignoring_conflicts
 from celery_strategies.stats.models import Usage, UsageByTenant
 
 #: The overview lists this many tenants: those of its chart, and others for their waits.
@@ -89,7 +89,7 @@ def build_rows(
 
 def find_full_backlogs(app: Celery, store: PartitionStore, snapshot: Snapshot) -> FullBacklogs:
     """Return the tenants that are at ``strategies_max_backlog``, by queue."""
-    settings = read_partial_settings(app.conf)
+    settings = read_settings_ignoring_conflicts(app.conf)
     full = {}
     with describe_errors(app, store):
         for queue in snapshot.get_complete_queues():

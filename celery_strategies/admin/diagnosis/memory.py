@@ -26,7 +26,7 @@ from celery_strategies.checks.server import (
     get_memory_share,
 )
 from celery_strategies.partitions import PartitionStore
-from celery_strategies.settings import read_partial_settings
+from celery_strategies.settings import read_settings_ignoring_conflicts
 
 #: The largest backlog of a nearly full server is named if all waiting jobs take this share of the used memory.
 MIN_BACKLOG_SHARE = 0.1
@@ -160,7 +160,7 @@ def _find_largest_backlog(store: PartitionStore, queue: Queue) -> tuple[str | No
 def _suggest_max_backlog(app: Celery, queue: str, number: int) -> tuple[str, ...]:
     """Return the lines that limit a queue's backlogs to about *number* jobs, unless the limit is that low already."""
     number -= number % 10 ** (len(str(number)) - 1)  # 2,340 becomes 2,000.
-    settings = read_partial_settings(app.conf)
+    settings = read_settings_ignoring_conflicts(app.conf)
     if (settings.get_max_backlog(queue) or math.inf) <= number:
         return ()
     by_queue = settings.max_backlog
