@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import wraps
 from typing import Any
 
@@ -11,6 +12,7 @@ from celery import Celery
 
 from celery_strategies.errors import FairShareError
 from celery_strategies.publishing.errbacks import PARENT_OPTION
+from celery_strategies.publishing.options import select_custom_options
 from celery_strategies.publishing.tenant import (
     describe_signature,
     get_own_headers,
@@ -34,7 +36,11 @@ def wrap_chord_run(run: Callable[..., object]) -> Callable[..., object]:
             spec = get_tenant_spec(settings)
             parent = {spec.name_header: None, **spec.mark_inherited(get_parent_headers(spec))}
             inherited = {parent[spec.name_header]}
-            if len(_predict_tenants(app, settings, header, partial_args or (), inherited)) > 1:
+            custom = select_custom_options({**chord.options, **options})
+            if (
+                len(_predict_tenants(app, settings, header, partial_args or (), custom, inherited))
+                > 1
+            ):
                 body.options[PARENT_OPTION] = parent
         return run(chord, header, body, partial_args, *args, **options)
 
@@ -42,26 +48,35 @@ def wrap_chord_run(run: Callable[..., object]) -> Callable[..., object]:
 
 
 def _predict_tenants(
-    app: Celery, settings: Settings, canvas: Any, args: Sequence[object], inherited: set[object]
+    app: Celery,
+    settings: Settings,
+    canvas: Any,
+    args: Sequence[object],
+    options: dict[str, Any],
+    inherited: set[object],
 ) -> set[object]:
-    """Return the tenants of the last jobs of a signature, or of a list of them. None stands for no tenant."""
+    """Return the tenants of the last jobs of a signature, or of a list of them. None stands for no tenant.
+
+    *options* are the custom options of the canvases around the signature, which override its own.
+    """
+    if isinstance(canvas, dict):
+        options = select_custom_options(canvas.get("options") or {}) | options
     kind = canvas.get("subtask_type") if isinstance(canvas, dict) else "group"
     if kind == "group":
         members = canvas["kwargs"]["tasks"] if isinstance(canvas, dict) else canvas
         return {
             name
             for member in members
-            for name in _predict_tenants(app, settings, member, args, inherited)
+            for name in _predict_tenants(app, settings, member, args, options, inherited)
         }
     if kind in ("chain", "chord"):
         parts = canvas["kwargs"]
         for step in parts["tasks"] if kind == "chain" else (parts["header"], parts["body"]):
-            inherited = _predict_tenants(app, settings, step, args, inherited)
+            inherited = _predict_tenants(app, settings, step, args, options, inherited)
             args = [None]  # The result of a step is not known yet.
         return inherited
     with suppress(FairShareError):  # It is reported when the job is published.
-        if own := get_own_headers(
-            get_tenant_spec(settings), describe_signature(app, canvas, args), settings
-        ):
+        job = replace(describe_signature(app, canvas, args), options=options)
+        if own := get_own_headers(get_tenant_spec(settings), job, settings):
             return {own.headers.get(settings.fair_key_header)}
     return inherited

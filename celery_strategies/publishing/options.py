@@ -24,7 +24,7 @@ KNOWN_OPTIONS = frozenset(
         *("queue", "exchange", "exchange_type", "routing_key", "priority", "declare"),
         *("serializer", "compression", "delivery_mode", "expiration", "mandatory", "immediate"),
         *("retry", "retry_policy", "timeout", "confirm_timeout", "event_dispatcher"),
-        *("ignore_result", "stamped_headers", "argsrepr", "kwargsrepr"),
+        *("ignore_result", "stamped_headers", "argsrepr", "kwargsrepr", "header_delay"),
         *(PARENT_OPTION, FIRST_SENT_AT_PROPERTY, WORKFLOW_PROPERTY),
     )
 )
