@@ -111,8 +111,6 @@ def setup(
     These are defaults, which the app's configuration overrides. Call this where the app is created, before or after
     `config_from_object`. It does not load the configuration. If queues have ranks, the strategy stays `priority`.
 
-    From then on, Kombu's `queue_declare` counts the whole backlog, and the app's `revoke()` needs no running worker.
-
     Args:
         app: The Celery app.
         tenant: Assigned to `strategies_fair_share`: a function that returns the tenant of an `OutgoingJob`, its import
@@ -124,7 +122,6 @@ def setup(
         ```
     """
     app = unwrap_app(app)
-    patches.apply_once(patches.When.SETUP)
     changes: dict[str, object] = {DEFAULTS_KEY: RECOMMENDED}
     if tenant is not None:
         changes["strategies_fair_share"] = tenant

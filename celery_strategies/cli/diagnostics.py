@@ -89,7 +89,7 @@ def repair(client: Client) -> None:
 def record(context: CLIContext, file: TextIO, duration: float | None) -> None:
     """Write the jobs that stock workers finish to FILE for simulate, until Ctrl-C.
 
-    Producers and workers must call celery_strategies.setup(). The file has times, tenants and queues, but no arguments.
+    Producers and workers must have fair share turned on. The file has times, tenants and queues, but no arguments.
     """
     counts = Counter[str | None]()
     print_line("Recording. Press Ctrl-C to stop.", err=True)
@@ -97,7 +97,7 @@ def record(context: CLIContext, file: TextIO, duration: float | None) -> None:
         counts.update(record_jobs(context.app, file, math.inf if duration is None else duration))
     if not counts:
         raise StrategiesError(
-            "No job was recorded. Were the stock workers restarted after adding setup()?"
+            "No job was recorded. Were the stock workers restarted after fair share was turned on?"
         )
     tenants = format_count(len(counts.keys() - {None}), "tenant")
     print_line(

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 from celery import Celery, signals
 from kombu import Producer, Queue
-from kombu.utils.functional import maybe_list
 
 from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY
 from celery_strategies.errors import FairShareError, ImproperlyConfigured, truncate_line
@@ -37,6 +36,7 @@ from celery_strategies.publishing.tenant import (
 from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict
 from celery_strategies.publishing.workflows import begin_workflow
 from celery_strategies.settings import Settings, read_settings
+from celery_strategies.settings.loader import uses_package
 from celery_strategies.upstream.app import TaskSender, override_priority_steps
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:
 
     Returns:
         A ``StrategiesSender`` if the app has ``strategies_*`` settings. Without any, a sender that only
-        adds the time of publication if the app has the package in ``imports``, and that reports a ``tenant()`` block.
+        adds the time of publication if the app uses the package, and that reports a ``tenant()`` block.
 
     Raises:
         ImproperlyConfigured: A setting is invalid and ``strategies_strict`` is enabled. Celery
@@ -57,10 +57,10 @@ def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:
     settings = load_producer_settings(app.conf)
     if settings != Settings(strict=settings.strict):
         return StrategiesSender(app, settings, send)
-    is_listed = "celery_strategies" in (maybe_list(app.conf.imports) or ())
+    adds_time = uses_package(app.conf)
 
     def send_without_settings(producer: Producer, name: str, *args: Any, **options: Any) -> object:
-        if is_listed:
+        if adds_time:
             options[SENT_AT_PROPERTY] = round(time.time(), 6)
         log_unused_block(settings, name, options)
         return send(producer, name, *args, **options)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.settings.models import Settings
 from celery_strategies.settings.validators import VALIDATORS
+from celery_strategies_plugins.configuration import configures_package
 
 #: The settings that turn a feature on. For these, False means off, as None does.
 SWITCHES = ("fair_share", "event_fair_share", "group_mode", "group_key")
@@ -112,6 +113,11 @@ def read_settings_ignoring_conflicts(conf: Mapping[str, object]) -> Settings:
         name: entry.value for name, entry in _collect_entries(conf)[0].items()
     }
     return Settings(**values)
+
+
+def uses_package(conf: Mapping[str, object]) -> bool:
+    """Return whether an app has called ``setup()`` or configures the package, which another app may have imported."""
+    return bool(conf.get(DEFAULTS_KEY)) or configures_package(conf)
 
 
 def find_configured(conf: Mapping[str, object]) -> set[str]:

@@ -55,7 +55,7 @@ from kombu.utils.imports import symbol_by_name
 
 from celery_strategies.errors import unsupported_broker
 from celery_strategies.settings import CLUSTER_SCHEMES, POOLS
-from celery_strategies.settings.loader import DEFAULTS_KEY
+from celery_strategies.settings.loader import uses_package
 from celery_strategies.strategies import STRATEGIES
 from celery_strategies.upstream.app import TaskSender, get_apps, hide_lists, override_queue_size
 
@@ -67,8 +67,7 @@ class When(Enum):
     """The occasions on which patches are applied."""
 
     IMPORT = "the package is imported"
-    SETUP = "setup() is called"
-    REDIS_CHANNEL = "a channel to Redis is opened after setup()"
+    REDIS_CHANNEL = "a channel to Redis is opened"
     UNIQUE_TASK = "a unique or debounced task is declared"
     ASYNC_TASK = "a slot is set up for an async def task"
     GREEN_POOL = "the gevent or eventlet pool starts"
@@ -130,8 +129,6 @@ PATCHES = {
             "queue_delete",
             "upstream.patches:_wrap_queue_delete",
         ),
-    ),
-    When.SETUP: (
         # Also counts the jobs that workers have moved out of Kombu's lists.
         Patch(
             "kombu.transport.virtual.base:Channel",
@@ -334,12 +331,12 @@ def _wrap_queue_delete(queue_delete: Callable[..., None]) -> Callable[..., None]
 
 def counts_backlog() -> bool:
     """Return whether a call of ``queue_declare`` from here counts the whole backlog."""
-    return When.SETUP in applied and not _is_declaring.get()
+    return not _is_declaring.get()
 
 
 def count_backlog(channel: Any, queue: str | None) -> int | None:
     """Return our count of a queue, or None if Kombu's own applies."""
-    if queue and counts_backlog() and channel.connection.driver_type == "redis":
+    if queue and counts_backlog() and _is_managed(channel, queue):
         return _load("publishing.hidden_jobs:count_jobs")(channel, queue)
     return None
 
@@ -397,7 +394,7 @@ def _wrap_declare(declare: Callable[..., object]) -> Callable[..., object]:
 
 
 def _wrap_revoke(revoke: Callable[..., object]) -> Callable[..., object]:
-    """Return a method that also stores a revoke in Redis, if the app is set up and the revoke is for all workers."""
+    """Return a method that also stores a revoke in Redis, if it is for all workers of an app that uses the package."""
 
     @wraps(revoke)
     def revoke_and_store(
@@ -406,7 +403,7 @@ def _wrap_revoke(revoke: Callable[..., object]) -> Callable[..., object]:
         # First, so that running workers hear of it although a partition is down.
         replies = revoke(control, task_id, destination, *args, **options)
         app = control.app
-        if app.conf.get(DEFAULTS_KEY) and not destination and not options.get("pattern"):
+        if not destination and not options.get("pattern") and uses_package(app.conf):
             with app.connection_or_acquire(options.get("connection")) as connection:
                 if connection.transport.driver_type == "redis":
                     task_ids = list(maybe_list(task_id) or ())

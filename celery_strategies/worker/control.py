@@ -109,7 +109,7 @@ class ControlStore:
         self._worker_id = context.worker_id
 
     def store_revokes(self, app: Celery, task_ids: list[str]) -> None:
-        """Store revokes in Redis, which a caller without ``setup()`` has not done.
+        """Store revokes in Redis, which a caller that has not loaded the package has not done.
 
         A failure is only logged. A later attempt would also cancel the jobs that were published meanwhile.
         """

@@ -21,7 +21,6 @@ from celery_strategies.publishing.backlog_limit import add_runs_to_stock_worker
 from celery_strategies.publishing.parents import add_scopes_to_stock_worker
 from celery_strategies.publishing.tenant import get_header_specs
 from celery_strategies.settings import POOLS, Settings, load_settings
-from celery_strategies.settings.loader import DEFAULTS_KEY
 from celery_strategies.settings.models import DEFAULT_PARTITION
 from celery_strategies.spawning import make_picklable
 from celery_strategies.upstream.app import consume_priorities
@@ -127,9 +126,6 @@ def _find_ignored(app: Celery, settings: Settings) -> list[str]:
     ]
     if settings.group_mode:
         ignored.append("the order within groups")
-    # A migration begins with setup() on stock workers. That does no harm, except to the order above.
-    if app.conf.get(DEFAULTS_KEY):
-        return ignored
     if len(queues) > 1 and (settings.ranks or settings.strategy != Settings.strategy):
         ignored.append("the strategy and the ranks of its queues")
     if settings.fair_share:

@@ -1,11 +1,9 @@
-"""After ``setup()``, Kombu's and Celery's own calls reach all partitions."""
+"""Kombu's and Celery's own calls reach all partitions."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
+from kombu.exceptions import ChannelError
 
 from celery_strategies import BacklogFullError, Client, setup
 
@@ -31,21 +29,15 @@ def test_queue_declare_counts_all_partitions(
             primary.client.config_set("maxmemory", 0)
 
 
-@pytest.mark.slow
-def test_a_passive_declare_finds_a_queue_in_its_partition_without_setup(
-    app, cluster, map_queues, send
+def test_a_passive_declare_finds_a_queue_that_no_worker_has_served_in_its_partition(
+    app, map_queues, send
 ):
-    """This needs a new process, because any earlier ``setup()`` replaces the channel's own check."""
     map_queues(jobs="a", empty="b")
     send("a b c")
-    code = f"""
-import celery_strategies, kombu, pytest
-connection = kombu.Connection({cluster.url!r}, transport_options={app.conf.broker_transport_options})
-assert connection.default_channel.queue_declare("jobs", passive=True).message_count == 3
-with pytest.raises(kombu.exceptions.ChannelError, match="NOT_FOUND"):
-    connection.default_channel.queue_declare("empty", passive=True)
-"""
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+    with app.connection() as connection:
+        assert connection.default_channel.queue_declare("jobs", passive=True).message_count == 3
+        with pytest.raises(ChannelError, match="NOT_FOUND"):
+            connection.default_channel.queue_declare("empty", passive=True)
 
 
 def test_a_revoke_is_stored_in_all_partitions_including_former_ones(app, cluster, map_queues, send):

@@ -15,7 +15,7 @@ from celery_strategies.settings import CLUSTER_SCHEMES
 from celery_strategies.settings.validators import VALIDATORS
 from celery_strategies.upstream.patches import PATCHES, When
 from celery_strategies.worker.control import OWN_COMMANDS, warn_about_hidden_commands
-from celery_strategies_plugins import command as plugin
+from celery_strategies_plugins import configuration as plugin
 from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import PYTHONPATH, STARTUP_TIMEOUT
 
@@ -90,7 +90,7 @@ def test_the_entry_point_adds_only_a_choice_of_pool(run):
 
 
 @pytest.mark.slow
-def test_a_producer_has_the_listed_patches(run):
+def test_a_producer_has_the_listed_patches_and_setup_adds_none(run):
     code = """
 import celery_strategies
 print(*find_changes())
@@ -102,12 +102,12 @@ print(*find_changes())
     assert [without_aliases(line.split()) for line in run(RECORD + code).splitlines()] == [
         get_listed(When.IMPORT),
         get_listed(When.IMPORT, When.UNIQUE_TASK),
-        get_listed(When.IMPORT, When.UNIQUE_TASK, When.SETUP),
+        get_listed(When.IMPORT, When.UNIQUE_TASK),
     ]
 
 
 @pytest.mark.slow
-def test_a_prefork_worker_has_the_listed_patches_and_at_most_twelve(start, redis):
+def test_a_prefork_worker_has_the_listed_patches(start, redis):
     project = """
 import redis
 from tests.support.changes import find_changes
@@ -147,11 +147,10 @@ async def other(): ...
         (features, [When.UNIQUE_TASK], [When.ASYNC_TASK]),
     ]:
         main, child = (changes - stock for changes in find("strategies", more))
-        assert main == get_listed(When.IMPORT, *in_main)
+        assert main == get_listed(When.IMPORT, When.REDIS_CHANNEL, *in_main)
         # See reset_after_fork.
         child = {path for path in child if not path.endswith("<lock>")}
-        assert child == get_listed(When.IMPORT, *in_main, *in_child)
-        assert len(child) <= 12
+        assert child == get_listed(When.IMPORT, When.REDIS_CHANNEL, *in_main, *in_child)
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""After ``setup()``, Kombu's ``queue_declare`` counts the jobs that workers have moved out of Kombu's lists."""
+"""Kombu's ``queue_declare`` counts the jobs that workers have moved out of Kombu's lists."""
 
 from __future__ import annotations
 
@@ -6,10 +6,9 @@ import subprocess
 import sys
 
 import pytest
+from celery import Celery
 from kombu import Connection, Queue
 from kombu.exceptions import ChannelError
-
-from celery_strategies import setup
 
 CALLS = {
     "channel": lambda connection: connection.default_channel.queue_declare("jobs").message_count,
@@ -25,9 +24,9 @@ CALLS = {
 )
 def backlog(request, app, send, make_worker):
     """Leave one job each that is throttled, classified by tenant, and scheduled. Kombu's lists are empty."""
-    setup(app)
     app.conf.update(
         broker_transport_options=request.param,
+        strategies_fair_share=True,
         strategies_priority_levels=3,
         strategies_limits={"tenants": {"*": {"rate": "1/h"}}},
     )
@@ -70,25 +69,28 @@ def test_a_full_redis_is_counted(app, redis, backlog, call):
 
 
 @pytest.mark.slow
-def test_llen_and_a_process_without_setup_see_none_of_those_jobs(app, redis, backlog):
+def test_llen_sees_none_of_those_jobs_and_kombu_sees_them_once_the_package_is_imported(
+    app, redis, backlog
+):
     assert not redis.client.keys("jobs*") + redis.client.keys("app:jobs*")
     code = f"""
-import celery_strategies, kombu
+import kombu
 connection = kombu.Connection({redis.url!r}, transport_options={app.conf.broker_transport_options})
 assert connection.default_channel.queue_declare("jobs").message_count == 0
+import celery_strategies
+assert connection.SimpleQueue("jobs").qsize() == 2
+assert connection.clone().default_channel._size("jobs") == 2
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
 def test_an_empty_queue_is_not_found_as_in_kombu(app):
-    setup(app)
     assert count(app) == 0
     with pytest.raises(ChannelError, match="NOT_FOUND"):
         count(app, "passive")
 
 
 def test_a_job_that_a_worker_holds_for_its_eta_does_not_count(app, send, log, start_worker, stock):
-    setup(app)
     send("scheduled", countdown=3600)
     send("now")
     worker = start_worker(stock=stock)
@@ -98,16 +100,35 @@ def test_a_job_that_a_worker_holds_for_its_eta_does_not_count(app, send, log, st
     assert {count(app, call) for call in CALLS} == {1}
 
 
-def test_other_transports_and_users_without_scripts_get_kombus_count(app, redis):
-    setup(app)
-    rights = {"keys": ["*"], "commands": ["+@all", "-@scripting"]}
+@pytest.fixture
+def url_without_scripts(redis):
+    rights = {"keys": ["*"], "channels": ["*"], "commands": ["+@all", "-@scripting"]}
     redis.client.acl_setuser("plain", enabled=True, passwords=["+pw"], **rights)
-    for url in ("memory://", redis.url.replace("//", "//plain:pw@")):
-        with Connection(url) as connection:
-            connection.Producer().publish("body", routing_key="counted")
-            assert connection.default_channel.queue_declare("counted", True).message_count == 1
-            connection.default_channel.queue_purge("counted")
+    redis.client.acl_log_reset()
+    yield redis.url.replace("//", "//plain:pw@")
     redis.client.acl_deluser("plain")
+
+
+def test_another_app_in_the_process_counts_and_revokes_without_a_script(
+    redis, backlog, url_without_scripts
+):
+    for url in ("memory://", url_without_scripts):
+        with Celery(broker=url, set_as_current=False) as other, other.connection() as connection:
+            other.send_task("work", queue="counted").revoke()
+            channel = connection.default_channel
+            assert channel.queue_declare("counted", passive=True).message_count == 1
+            assert connection.SimpleQueue("counted").qsize() == channel._size("counted") == 1
+            assert channel.queue_purge("counted") == 1
+    assert redis.client.acl_log() == []
+
+
+def test_a_user_without_scripts_gets_kombus_count_of_our_queue(
+    send, backlog, app, url_without_scripts
+):
+    send("new", priority=0)
+    options = app.conf.broker_transport_options
+    with Connection(url_without_scripts, transport_options=options) as connection:
+        assert CALLS["channel"](connection) == 1
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""After ``setup()``, a revoke is stored by its caller, and so needs no running worker."""
+"""A revoke is stored by its caller, and so needs no running worker."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.support.records import get_records
 
 
 @pytest.fixture(autouse=True)
-def set_up(app):
-    setup(app)
+def _configure(app):
+    app.conf.strategies_fair_share = True
 
 
 @pytest.fixture
@@ -57,6 +57,23 @@ def test_a_revoke_ends_a_scheduled_job_in_a_queue_that_only_workers_know(
         setup(other)
         other.control.revoke("later")
     assert [record.id for record in get_records(redis, "unreported")] == ["later"]
+
+
+@pytest.mark.parametrize(
+    "configure",
+    [
+        setup,
+        lambda app: setup(app, tenant=False),
+        lambda app: app.config_from_object({"CELERY_IMPORTS": ["celery_strategies"]}),
+        lambda app: app.config_from_object({"CELERY_STRATEGIES_RANKS": {}}, namespace="CELERY"),
+    ],
+    ids=["setup", "no tenants", "imports", "a setting"],
+)
+def test_a_revoke_is_stored_however_the_app_is_configured(redis, get_revoked, configure):
+    with Celery(broker=redis.url, set_as_current=False) as app:
+        configure(app)
+        app.control.revoke("a")
+    assert get_revoked() == ["a"]
 
 
 def test_a_revoke_is_stored_on_a_full_redis(app, redis, get_revoked):
