@@ -109,7 +109,7 @@ def setup(
     """Turn on fair share, with `strategies_strategy = "least_busy"` and `strategies_fair_share_by = "time"`.
 
     These are defaults, which the app's configuration overrides. Call this where the app is created, before or after
-    `config_from_object`. It does not load the configuration. If queues have ranks, the strategy stays `priority`.
+    `config_from_object`. It does not load the configuration.
 
     Args:
         app: The Celery app.

@@ -8,8 +8,8 @@ The functions here serve ``simulate`` and ``explain``, and ``tests/admin/test_si
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
-from itertools import islice
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import groupby, islice
 from typing import Literal, NamedTuple, TypeAlias, get_args
 
 from celery_strategies.errors import invalid_setting
@@ -34,6 +34,8 @@ class Facts(NamedTuple):
     turns: list[str]
     #: The number of a queue's waiting jobs.
     length: Callable[[str], int]
+    #: A queue's rank, from :func:`number_ranks`.
+    rank: Callable[[str], int]
     #: The number of a queue's running jobs, or its demand if that applies and is lower.
     busy: Callable[[str], int] = lambda queue: 0
 
@@ -59,15 +61,16 @@ def min_len(facts: Facts) -> list[str]:
 
 
 def least_busy(facts: Facts) -> list[str]:
-    """Try the queue with the fewest running jobs first. Equals take turns."""
-    return sorted(facts.turns, key=facts.busy)
+    """Try the lowest rank first, and within a rank the queue with the fewest running jobs. Equals take turns."""
+    return sorted(facts.turns, key=lambda queue: (facts.rank(queue), facts.busy(queue)))
 
 
 class Definition(NamedTuple):
     """A built-in strategy, and what the rest of the package knows about it."""
 
     order: Callable[[Facts], list[str]]
-    #: What the order depends on. A long job yields to another queue only for its ``rank``, or if that is less ``busy``.
+    #: What the order depends on. With ``rank``, a long job yields to any earlier queue. With ``busy``, it yields to a
+    #: queue of a lower rank, and to a less busy one of its own rank. With any other fact, it yields to no other queue.
     deciding_fact: str
     #: Completes "fetches from", given the names of the queues.
     choice: str
@@ -88,6 +91,36 @@ def get_deciding_fact(strategy: str | CustomStrategy) -> str:
     """Return what the order of a strategy depends on, or an empty string for a custom strategy."""
     definition = DEFINITIONS.get(get_strategy_name(strategy))
     return definition.deciding_fact if definition else ""
+
+
+def number_ranks(queues: Iterable[str], ranks: Mapping[str, int]) -> dict[str, int]:
+    """Number the ranks of a worker's queues from 1. Queues without a rank share the last number.
+
+    For example, the queues ``alerts, mail, reports`` and the ranks ``{"alerts": 10}`` give 1, 2 and 2. A worker puts
+    its broadcast queue first, although that has no rank. It gets 1 too, so that no queue can starve it.
+
+    Args:
+        queues: The queues in rank order.
+        ranks: As in ``strategies_ranks``.
+    """
+    numbers: dict[str, int] = {}
+    number, previous = 1, math.inf
+    for queue in queues:
+        rank = ranks.get(queue, math.inf)
+        number += rank > previous
+        numbers[queue], previous = number, rank
+    return numbers
+
+
+def find_outranking(
+    strategy: str | CustomStrategy, queues: Sequence[str], ranks: Mapping[str, int], queue: str
+) -> list[str]:
+    """Return those of a worker's queues that always go before one of them, and can therefore starve it."""
+    deciding_fact = get_deciding_fact(strategy)
+    if deciding_fact == "busy" and ranks:
+        numbers = number_ranks(queues, ranks)
+        return [name for name in queues if numbers[name] < numbers[queue]]
+    return list(queues[: queues.index(queue)]) if deciding_fact == "rank" else []
 
 
 def rotate(queues: list[str], previous: str | None) -> list[str]:
@@ -141,13 +174,24 @@ def call_custom_strategy(strategy: CustomStrategy, queues: Sequence[str]) -> lis
 
 
 def describe_order(
-    strategy: str | CustomStrategy, queues: Sequence[str], *, priority_across_queues: bool
+    strategy: str | CustomStrategy,
+    queues: Sequence[str],
+    ranks: Mapping[str, int],
+    *,
+    priority_across_queues: bool,
 ) -> str:
     """Return the order of a worker's fetches in words, such as ``from mail, sms in turn, and by priority only...``."""
     names = ", ".join(queues)
     name = get_strategy_name(strategy)
     choice = f"{names} in the order of {name}"
-    if name in DEFINITIONS:
+    if get_deciding_fact(strategy) == "busy":
+        template = DEFINITIONS[name].choice
+        by_rank = [list(group) for _, group in groupby(queues, number_ranks(queues, ranks).get)]
+        choice = ", then from ".join(
+            template.format(", ".join(equals)) if len(equals) > 1 else equals[0]
+            for equals in by_rank
+        )
+    elif name in DEFINITIONS:
         choice = DEFINITIONS[name].choice.format(names)
     if priority_across_queues:
         return f"the job with the highest priority in any queue, and among equals from {choice}"

@@ -47,7 +47,7 @@ from celery_strategies.broker.operations.workers import RegisteredWorker, Runnin
 from celery_strategies.errors import StrategiesError
 from celery_strategies.partitions import PartitionStore
 from celery_strategies.simulation.fair_share import is_passed_over, select_first
-from celery_strategies.strategies import STRATEGIES, Facts, order_queues
+from celery_strategies.strategies import STRATEGIES, Facts, number_ranks, order_queues
 
 
 class FetchStep(str, Enum):
@@ -376,12 +376,14 @@ class _Explainer:
             return False
         pair = {queue.name: queue for queue in (rival, self.queue)}
         queues = sorted(pair, key=worker.queues.index)
+        ranks = number_ranks(worker.queues, worker.ranks)
         for turns in (queues, queues[::-1]):
             facts = Facts(
                 queues,
                 rotation=turns,
                 turns=turns,
                 length=lambda name: pair[name].counts.backlog,
+                rank=ranks.__getitem__,
                 busy=lambda name: self._count_busy(worker, pair[name]),
             )
             if order_queues(worker.strategy, facts)[0] != rival.name:

@@ -98,7 +98,7 @@ METRICS = {
         ("queue",),
     ),
     "starving": Metric(
-        "1 if the priority strategy has kept a queue waiting for a minute.", ("queue",)
+        "1 if queues that go first have kept a queue waiting for a minute.", ("queue",)
     ),
     "attempts_total": Metric(
         "Attempts that have ended, by outcome: succeeded, ignored, expected (in throws), failed, retried or backoff.",

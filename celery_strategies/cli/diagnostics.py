@@ -243,7 +243,9 @@ def _print_fetches(backlog: tuple[str, ...], settings: Settings) -> None:
             raise click.UsageError(f"the queue {queue} is given twice")
         lengths[queue] = int(count)
     order = settings.sort_by_rank(lengths)
-    fetches = simulate_strategy(settings.strategy, {queue: lengths[queue] for queue in order})
+    fetches = simulate_strategy(
+        settings.strategy, {queue: lengths[queue] for queue in order}, settings.ranks
+    )
     print_table(
         ("fetch", *order, "queue", "reason"),
         [(fetch.number, *fetch.lengths.values(), fetch.queue, fetch.reason) for fetch in fetches],

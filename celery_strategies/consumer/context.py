@@ -122,6 +122,7 @@ class WorkerContext(SlotContext):
             strategy=get_strategy_name(settings.strategy),
             priority_across_queues=settings.priority_across_queues,
             consumer_priority=settings.consumer_priority,
+            ranks=dict(settings.ranks),
             lease=settings.usual_lease,
             short_lease=settings.short_lease,
             lost_job_grace=settings.lost_job_grace,

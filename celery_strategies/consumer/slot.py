@@ -95,6 +95,7 @@ class Slot:
                 self.index,
                 queues,
                 strategy,
+                ranks=context.info.ranks,
                 priority_across_queues=context.info.priority_across_queues,
                 ack=self.pending_ack,
                 call_number=state.call_number,

@@ -284,6 +284,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
             context.control_log.queues,
             context.info.strategy,
             across_queues=context.info.priority_across_queues,
+            ranks=context.info.ranks,
         )
 
     def _get_stop_verdict(self, can_resume: bool) -> Verdict | None:
@@ -402,7 +403,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
             due_at = {DUE_AT_PROPERTY: round(time.time(), 3)}
             job.settle(Yielded(self._build_properties(job.run_time, **due_at)))
             # If another queue took the slot, one job after the other would yield for the same waiting job.
-            # Where ranks decide, they also do so for this slot.
+            # Where ranks alone decide, they also do so for this slot.
             if get_deciding_fact(job.slot.context.info.strategy) != "rank":
                 job.slot.preferred_queue = self.waiting_queue
         return True

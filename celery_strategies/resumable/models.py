@@ -7,7 +7,7 @@ only when that is published again: as a retry, or back to Kombu's list. So it go
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple
 
@@ -79,3 +79,5 @@ class Competition(NamedTuple):
     #: The name of the worker's strategy, and whether priorities count across its queues.
     strategy: str = "priority"
     across_queues: bool = False
+    #: The rank of each queue that has one.
+    ranks: Mapping[str, int] | None = None

@@ -6,7 +6,7 @@ from typing import Any
 
 from celery_strategies.broker.models import DeliveryTag
 from celery_strategies.broker.store import Store
-from celery_strategies.broker.store.base import encode_queues
+from celery_strategies.broker.store.base import encode_queues, encode_ranks
 from celery_strategies.resumable.models import Competition, Verdict
 from celery_strategies.strategies import get_deciding_fact
 
@@ -39,9 +39,9 @@ def save_checkpoint(
     arguments: list[Any] = [tag.encode(), number, task_id.encode(errors="replace"), properties]
     arguments += (int(has_checkpoint), int(has_advanced))
     if competition:
-        time_slice, queues, strategy, across_queues = competition
+        time_slice, queues, strategy, across_queues, ranks = competition
         arguments += (time_slice * 1000, get_deciding_fact(strategy), int(across_queues))
-        arguments += encode_queues(tuple(queues))
+        arguments += (encode_ranks(strategy, queues, ranks), *encode_queues(tuple(queues)))
     verdict, *queue = store.run_script("checkpoint", *arguments)
     return Verdict(verdict.decode()), queue[0].decode() if queue else None
 

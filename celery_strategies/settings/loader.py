@@ -66,7 +66,7 @@ def load_settings(
     Raises:
         ImproperlyConfigured: A setting or an override is invalid. Only the first is reported.
     """
-    settings, errors = read_settings(conf, has_ranks=bool(ranks or default_ranks))
+    settings, errors = read_settings(conf)
     if errors:
         raise errors[0]
     merged = {**(default_ranks or {}), **settings.ranks, **dict(map(_parse_rank, ranks))}
@@ -82,19 +82,18 @@ def load_settings(
 
 
 def read_settings(
-    conf: Mapping[str, object], *, has_ranks: bool = False
+    conf: Mapping[str, object],
 ) -> tuple[Settings, list[ImproperlyConfigured]]:
     """Validate a configuration, collecting the errors instead of raising them.
 
     Args:
         conf: ``app.conf`` or any other mapping.
-        has_ranks: Whether ranks come from elsewhere, such as the command line.
 
     Returns:
         The valid settings, and an error for each setting that was ignored because it is invalid,
         unknown, or in conflict with another setting.
     """
-    entries, errors = _collect_entries(conf, has_ranks)
+    entries, errors = _collect_entries(conf)
     values: dict[str, Any] = {name: entry.value for name, entry in entries.items()}
     keys = {name: entry.key for name, entry in entries.items()}
     for name, error in _find_conflicts(Settings(**values), keys):
@@ -164,7 +163,7 @@ def _parse_rank(option: str) -> tuple[str, int]:
 
 
 def _collect_entries(
-    conf: Mapping[str, object], has_ranks: bool = False
+    conf: Mapping[str, object],
 ) -> tuple[dict[str, _Entry], list[ImproperlyConfigured]]:
     """Merge the layers of a configuration into valid entries by name, and a list of errors.
 
@@ -189,8 +188,6 @@ def _collect_entries(
             except Exception as error:  # Evaluating a lazy value can raise anything.
                 message = f"{key} cannot be read: {truncate_line(repr(error))}"
                 errors.append(ImproperlyConfigured(message))
-        if layer is defaults and (has_ranks or entries.get("ranks", _Entry("", None)).value):
-            layer_entries.pop("strategy", None)  # Only the strategy "priority" follows ranks.
         entries = {**layer_entries, **entries}
     return {
         name: entry for name, entry in entries.items() if not _is_off(name, entry.value)

@@ -30,7 +30,7 @@ from celery_strategies.sidecar.health import answer_probes
 from celery_strategies.sidecar.heartbeat import Heartbeat
 from celery_strategies.sidecar.recoverer import Recoverer
 from celery_strategies.sidecar.waker import Waker
-from celery_strategies.strategies import get_deciding_fact
+from celery_strategies.strategies import find_outranking
 from celery_strategies.system import open_exit_notifier, wait_readable
 
 logger = logging.getLogger(__name__)
@@ -196,26 +196,26 @@ class Sidecar:
             stalled_seconds = self.context.store.maintain_queues(pending[:MAINTENANCE_BATCH_SIZE])
             del pending[: len(stalled_seconds)]
             for queue, seconds in stalled_seconds.items():
-                if (
-                    seconds >= STARVATION_SECONDS
-                    and get_deciding_fact(self.context.info.strategy) == "rank"
-                ):
+                if seconds >= STARVATION_SECONDS:
                     self._warn_if_starving(queue, seconds)
             yield
 
     def _warn_if_starving(self, queue: str, seconds: float) -> None:
-        """Log a stalled queue if all of this worker's slots are busy, and some with queues of a better rank."""
+        """Log a stalled queue if all of this worker's slots are busy, and some with queues that always go first."""
         context = self.context
         names = self.context.queue_names
         now = time.monotonic()
         if queue not in names or now < self._next_starvation_log.get(queue, 0):
             return
+        outranking = find_outranking(context.info.strategy, names, context.info.ranks, queue)
+        if not outranking:
+            return
         busy = {job.queue for job in context.store.get_reservations(context.worker_id)}
-        preferred = [name for name in names[: names.index(queue)] if name in busy]
+        preferred = [name for name in outranking if name in busy]
         if preferred and not context.table.has_idle_slot():
             self._next_starvation_log[queue] = now + STARVATION_LOG_INTERVAL
             logger.warning(
-                "Queue %s is starving: no job has started for %d s, because the priority strategy serves %s first. %s",
+                "Queue %s is starving: no job has started for %d s, because this worker serves %s first. %s",
                 queue,
                 seconds,
                 ", ".join(preferred),

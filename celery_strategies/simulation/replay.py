@@ -126,7 +126,7 @@ def replay_log(
     """
     strategy = "round_robin" if discipline == "fifo" else settings.strategy
     queues = settings.sort_by_rank(job.queue for job in jobs)
-    worker = SimulatedWorker[int](queues, strategy, by_time=discipline == "time")
+    worker = SimulatedWorker[int](queues, strategy, settings.ranks, by_time=discipline == "time")
     running: list[tuple[float, int, Fetched]] = []
     waits = [0.0] * len(jobs)
     submitted = 0

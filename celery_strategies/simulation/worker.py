@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Generic, NamedTuple
 
 from celery_strategies.broker.constants import BORROW_GAP_MS
 from celery_strategies.simulation.fair_share import FairQueue, Job, Start
-from celery_strategies.strategies import CustomStrategy, Facts, compute_demand, order_queues, rotate
+from celery_strategies.strategies import (
+    CustomStrategy,
+    Facts,
+    compute_demand,
+    number_ranks,
+    order_queues,
+    rotate,
+)
 
 
 class Fetched(NamedTuple):
@@ -20,13 +27,19 @@ class Fetched(NamedTuple):
 
 
 class SimulatedWorker(Generic[Job]):
-    """A worker and its queues, which have no priorities and no limits. Times are in seconds."""
+    """A worker and its queues, in rank order. They have no priorities and no limits. Times are in seconds."""
 
     def __init__(
-        self, queues: Iterable[str], strategy: str | CustomStrategy, *, by_time: bool
+        self,
+        queues: Iterable[str],
+        strategy: str | CustomStrategy,
+        ranks: Mapping[str, int],
+        *,
+        by_time: bool,
     ) -> None:
         self._queues = {name: FairQueue[Job](by_time=by_time) for name in queues}
         self._strategy = strategy
+        self._ranks = number_ranks(self._queues, ranks)
         #: In the order of the turns.
         self._lengths = dict.fromkeys(self._queues, 0)
         self._borrowed = dict.fromkeys(self._queues, 0)
@@ -53,9 +66,10 @@ class SimulatedWorker(Generic[Job]):
 
         rotation = rotate(queues, self._previous)
         turns = list(self._lengths)
-        order = order_queues(
-            self._strategy, Facts(queues, rotation, turns, self._lengths.__getitem__, busy)
+        facts = Facts(
+            queues, rotation, turns, self._lengths.__getitem__, self._ranks.__getitem__, busy
         )
+        order = order_queues(self._strategy, facts)
         name = self._previous = next(filter(self._lengths.get, order))
         is_borrowed = counts.get(name, math.inf) < self._queues[name].running
         job, start = self._queues[name].start()
@@ -77,7 +91,8 @@ class SimulatedWorker(Generic[Job]):
             count = self._queues[name].running
             had_slot = ended and ended.is_borrowed and ended.queue == name
             gap = now - self._started_at[name]
-            is_passed_over = count > min(counts.values(), default=count)
+            rivals = (other for other in counts if self._ranks[other] == self._ranks[name])
+            is_passed_over = any(counts[rival] < count for rival in rivals)
             if queue and (had_slot or (is_passed_over and 1000 * gap >= BORROW_GAP_MS)):
                 tenant, running, mean = queue.peek()
                 own = running if tenant else self._borrowed[name]

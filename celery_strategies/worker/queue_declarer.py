@@ -75,7 +75,9 @@ class QueueDeclarer(Consumer):
         settings = self.context.settings
         if len(names) > 1 and not self.context.queues:
             across = settings.priority_across_queues
-            order = describe_order(settings.strategy, names, priority_across_queues=across)
+            order = describe_order(
+                settings.strategy, names, settings.ranks, priority_across_queues=across
+            )
             logger.info("Fetching %s", order)
 
     def _receive_callback(self, message: Any) -> None:

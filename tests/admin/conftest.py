@@ -42,7 +42,9 @@ class FakeWorker:
 
     def fetch(self, slot: int = 0, ack: DeliveryTag | None = None) -> Reservation | None:
         queues = [QueueSpec(queue) for queue in self.info.queues]
-        return self.store.fetch(self.info.name, slot, queues, self.info.strategy, ack=ack)
+        return self.store.fetch(
+            self.info.name, slot, queues, self.info.strategy, ranks=self.info.ranks, ack=ack
+        )
 
     def acquire(self, reservation: Reservation, limit: TaskLimit) -> bool:
         return bool(self.store.acquire_limits(reservation.tag, [limit]))

@@ -274,7 +274,7 @@ def test_the_jobs_that_fill_a_limit_are_reported(reasons, publish, store, fake_w
 def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
     app, publish, store, fake_worker, clock, seed, strategy
 ):
-    """Whatever the strategy, with random queues, tenants, weights, caps, pauses, limits and priorities."""
+    """Whatever the strategy, with random queues, ranks, tenants, weights, caps, pauses, limits and priorities."""
     rng = random.Random(seed)
     limits = [TaskLimit("crm", LimitRule(1)), TaskLimit("mail", LimitRule(2))]
     kinds = [
@@ -298,7 +298,8 @@ def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
                 lambda queue=queue: store.override_limit(LimitId.for_queue(queue), LimitRule(3)),
             ]
         )()
-    web1 = fake_worker("web1", "a b c", strategy=strategy, slots=20)
+    ranks = [{}, {"a": 1}, {"a": 1, "b": 1}, {"a": 1, "b": 2}][seed % 4]
+    web1 = fake_worker("web1", "a b c", strategy=strategy, ranks=ranks, slots=20)
     jobs, running = set(), {}
     for slot in range(20):
         clock.advance(slot % 3 / 4)  # What least_busy does depends on the time since each start.
@@ -324,7 +325,8 @@ def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
         reservation = web1.fetch(slot)
         fetched = {json.loads(reservation.message)["headers"]["id"]} if reservation else set()
         # If queues take turns, each has a job that could be next.
-        takes_turns = strategy in ("round_robin", "least_busy")
+        has_equal_ranks = len({ranks.get(queue) for queue in "abc"}) < 3
+        takes_turns = strategy == "round_robin" or (strategy == "least_busy" and has_equal_ranks)
         assert fetched <= predicted if takes_turns else fetched == predicted
         assert bool(fetched) == bool(predicted)
         if reservation and (rng.random() < 0.5 or web1.acquire(reservation, rng.choice(limits))):

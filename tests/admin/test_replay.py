@@ -83,12 +83,15 @@ def test_the_simulator_starts_the_same_jobs_as_redis_after_exports_on_idle_slots
 
 @pytest.mark.parametrize("by_time", [False, True], ids=["by jobs", "by time"])
 @pytest.mark.parametrize("slot_count", [2, 5, 12])
-def test_the_simulator_chooses_the_same_queues_as_redis(redis, clock, by_time, slot_count):
+@pytest.mark.parametrize("ranks", [{}, {"a": 1}, {"a": 1, "b": 1}], ids=str)
+def test_the_simulator_chooses_the_same_queues_as_redis(redis, clock, by_time, slot_count, ranks):
     rng, fleet, queues = random.Random(slot_count), Fleet(redis), ("a", "b", "c")
-    worker = SimulatedWorker[str](queues, "least_busy", by_time=by_time)
+    worker = SimulatedWorker[str](queues, "least_busy", ranks, by_time=by_time)
     for queue in queues:
         fleet.store.set_queue_options(queue, replace(FAIR, share_by_time=by_time))
     slots = [fleet.slot("a b c", "least_busy") for _ in range(slot_count)]
+    for slot in slots:
+        slot.ranks = ranks
     published, running, borrowed = Counter[str](), {}, 0
     for now in range(300):
         for _ in range(rng.randint(0, 2)):

@@ -37,6 +37,17 @@ def test_ranks_and_strategy_default_to_the_settings(command, app):
     assert "1       3       2  emails" in command("simulate alerts=2 emails=3")
 
 
+def test_least_busy_follows_the_ranks_and_says_so(command):
+    printed = command("simulate --strategy least_busy --rank alerts=1 mail=2 exports=1 alerts=2")
+    assert [" ".join(line.split()[4:]) for line in printed.splitlines()[1:]] == [
+        "alerts lowest rank",
+        "alerts lowest rank",
+        "mail next in turn",
+        "exports next in turn",
+        "mail only non-empty queue",
+    ]
+
+
 def test_a_failed_import_is_named_since_its_tasks_may_have_ranks(command, app):
     app.conf.imports = ["no_such_module"]
     note, _, fetch = command("simulate alerts=1").splitlines()

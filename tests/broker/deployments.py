@@ -3,12 +3,15 @@
 ``python -m tests.broker.deployments 0 1000`` runs a range of seeds. It describes each deployment in which a light
 tenant waits much longer than on stock Celery, and counts those in which one waits much less.
 
-From the seed 100000 on, the light tenants have also been active before the load.
+From the seed 100000 on, the light tenants have also been active before the load. With ``--rank``, one queue of each
+deployment has a rank. The digest in the last line changes if any job starts at another time, so it shows whether a
+change to the scripts has kept the order.
 """
 
 from __future__ import annotations
 
 import argparse
+import hashlib
 import heapq
 import json
 import math
@@ -25,7 +28,9 @@ from typing import NamedTuple, Protocol
 from celery import Celery
 
 from celery_strategies.broker.models import WorkerInfo
+from celery_strategies.settings import Settings
 from celery_strategies.simulation.replay import Waits
+from celery_strategies.strategies import STRATEGIES, Strategy
 from tests.broker.fleet import FAIR, KEYS, Fleet, build_message
 from tests.support.clock import Clock
 from tests.support.redis_server import RedisServer
@@ -73,6 +78,7 @@ class Deployment:
     plans: dict[str | None, Plan]
     jobs: list[Job] = field(default_factory=list)
     description: list[str] = field(default_factory=list)
+    ranks: dict[str, int] = field(default_factory=dict)
 
 
 def draw_deployment(seed: int) -> Deployment:
@@ -98,6 +104,15 @@ def draw_deployment(seed: int) -> Deployment:
             _add_earlier_activity(deployment, rng, job, slots)
     deployment.jobs.sort(key=lambda job: job.published_at)
     return deployment
+
+
+def add_rank(deployment: Deployment, seed: int, *, may_flood: bool) -> None:
+    """Rank one of the queues: any, or one that has only light tenants, if there is such a queue."""
+    light = {job.tenant for job in deployment.jobs if job.watched and job.tenant != "exporter"}
+    loaded = {job.queue for job in deployment.jobs if job.tenant is None or job.tenant not in light}
+    if queues := [queue for queue in deployment.workers[0][0] if may_flood or queue not in loaded]:
+        deployment.ranks = {Random(seed).choice(queues): 1}
+        deployment.description.append(f"ranks {deployment.ranks}")
 
 
 def _add_load(deployment: Deployment, rng: Random, name: str, queue: str, slots: int) -> None:
@@ -215,16 +230,21 @@ class StockBroker:
 class RedisBroker:
     """The real scripts."""
 
-    def __init__(self, deployment: Deployment, fleet: Fleet, clock: Clock) -> None:
+    def __init__(
+        self, deployment: Deployment, fleet: Fleet, clock: Clock, strategy: Strategy = "least_busy"
+    ) -> None:
         self._deployment, self._fleet, self._clock = deployment, fleet, clock
         self._origin = clock.time() - deployment.jobs[0].published_at
         self._unclassified = set[str]()
         self._slots = []
         for number, (queues, count) in enumerate(deployment.workers):
-            info = WorkerInfo(f"w{number}", queues=queues, slots=count, lease=10**6)
+            ranked = tuple(Settings(ranks=deployment.ranks).sort_by_rank(queues))
+            info = WorkerInfo(f"w{number}", queues=ranked, slots=count, lease=10**6)
             fleet.declare(info, *[replace(FAIR, share_by_time=True)] * len(queues))
-            names = " ".join(queues)
-            self._slots.append([fleet.slot(names, "least_busy", info.name) for _ in range(count)])
+            slots = [fleet.slot(" ".join(ranked), strategy, info.name) for _ in range(count)]
+            for slot in slots:
+                slot.ranks = deployment.ranks
+            self._slots.append(slots)
 
     def advance(self, now: float) -> None:
         self._clock.advance(max(0, self._origin + now - self._clock.time()))
@@ -304,15 +324,19 @@ def find_worse(deployment: Deployment, starts: list[Start], baseline: list[Start
             yield f"{name} waits {after.p95:.1f} s instead of {before.p95:.1f} s"
 
 
-def _report(seeds: range, redis: RedisServer) -> None:
+def _report(seeds: range, redis: RedisServer, rank: str | None, strategy: Strategy) -> None:
     """Print the deployments that are worse than on stock Celery, and the totals. One can be both worse and better."""
     worse = better = 0
+    digest = hashlib.sha256()
     for seed in seeds:
         redis.flush()
         deployment = draw_deployment(seed)
+        if rank:
+            add_rank(deployment, seed, may_flood=rank == "any")
         clock = Clock(redis.client)
         with clock.install(Celery(broker=redis.url)), closing(Fleet(redis)) as fleet:
-            ours = run(deployment, RedisBroker(deployment, fleet, clock))
+            ours = run(deployment, RedisBroker(deployment, fleet, clock, strategy))
+        digest.update(repr([start.time for start in ours]).encode())
         stock = run(deployment, StockBroker(deployment))
         if findings := list(find_worse(deployment, ours, stock)):
             print(f"Seed {seed}", *deployment.description, *findings, sep="\n  ", flush=True)
@@ -321,17 +345,22 @@ def _report(seeds: range, redis: RedisServer) -> None:
     print(
         f"Of {len(seeds):,} deployments, {worse} are worse than on stock Celery, and {better} are better"
     )
+    print(f"Digest of the start times: {digest.hexdigest()[:16]}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("start", type=int, help="the first seed")
     parser.add_argument("stop", type=int, help="one more than the last seed")
+    parser.add_argument(
+        "--rank", choices=["light", "any"], help="rank a queue without a load, or any queue"
+    )
+    parser.add_argument("--strategy", choices=STRATEGIES, default="least_busy")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         redis = RedisServer(Path(folder))
         try:
-            _report(range(args.start, args.stop), redis)
+            _report(range(args.start, args.stop), redis, args.rank, args.strategy)
         finally:
             redis.stop()
 

@@ -81,6 +81,7 @@ class Slot:
         self.queues: Sequence[QueueSpec] = tuple(QueueSpec(name, ALL_PRIORITIES) for name in queues)
         self.held: Reservation | None = None
         self.priority_across_queues = False
+        self.ranks: dict[str, int] = {}
 
     def fetch(self) -> str | None:
         """Return the name of the next message, or None."""
@@ -90,6 +91,7 @@ class Slot:
             self.index,
             self.queues,
             self.strategy,
+            ranks=self.ranks,
             priority_across_queues=self.priority_across_queues,
             ack=ack,
         )

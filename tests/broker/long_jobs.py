@@ -70,7 +70,11 @@ class LongJobSimulation(Simulation):
         competition = None
         if self.chance(0.85):
             competition = Competition(
-                TIME_SLICE, self.queues, worker.strategy, worker.priority_across_queues
+                TIME_SLICE,
+                self.queues,
+                worker.strategy,
+                worker.priority_across_queues,
+                worker.ranks,
             )
         self.store.loses_next_reply = self.chance(0.2)
         limits = self.model.plans

@@ -553,6 +553,7 @@ class Model:
         self,
         strategy: Strategy,
         served: list[str],
+        rank: Callable[[str], float],
         busy: Callable[[str], float],
         *,
         priority_across_queues: bool,
@@ -563,7 +564,7 @@ class Model:
         if strategy == "round_robin" and priority_across_queues:
             return turns
         if strategy == "least_busy":
-            return sorted(turns, key=busy)
+            return sorted(turns, key=lambda queue: (rank(queue), busy(queue)))
         if strategy in ("max_len", "min_len"):
             sign = -1 if strategy == "max_len" else 1
             return sorted(queues, key=lambda queue: sign * len(self.select(State.QUEUED, queue)))

@@ -103,16 +103,15 @@ class PreemptionModel:
                 continue
             is_compared = worker.priority_across_queues or queue == job.queue
             lead = job.priority - waiting[0].priority if is_compared else 0
+            rank, own_rank = worker.get_rank(queue), worker.get_rank(job.queue)
             outranks = worker.strategy == "priority" and queue in queues[: queues.index(job.queue)]
-            answers = (
-                self._compare_queues(worker, queue, job)
-                if worker.strategy == "least_busy"
-                else [outranks]
-            )
+            outranks |= worker.strategy == "least_busy" and rank < own_rank
+            shares_slots = worker.strategy == "least_busy" and rank == own_rank
+            answers = self._compare_queues(worker, queue, job) if shares_slots else [outranks]
             may, must = (lead > 0 or (lead == 0 and each(answers)) for each in (any, all))
             if lead == 0 and queue == job.queue and self._model.options[queue].tenant_header:
                 may, must = self._compare_tenants(job, waiting)
-            is_optional = worker.strategy == "least_busy" and not is_compared
+            is_optional = shares_slots and not is_compared
             may_hold_less, must_hold_less = self._compare_holdings(
                 job, waiting, le if is_optional else lt
             )

@@ -113,6 +113,11 @@ class Worker:
     served: list[str] = field(default_factory=list)
     last_fetch_at: int = 0
     last_job_at: int = 0
+    #: They never decrease from one of the simulation's queues to the next.
+    ranks: dict[str, int] = field(default_factory=dict)
+
+    def get_rank(self, queue: str) -> float:
+        return self.ranks.get(queue, math.inf)
 
 
 def get_name(message: bytes | None) -> str:
@@ -258,6 +263,7 @@ class Simulation:
             call = partial(
                 self.store.fetch,
                 *arguments,
+                ranks=worker.ranks,
                 priority_across_queues=worker.priority_across_queues,
                 ack=ack,
                 stats_entry=SUCCESS,
@@ -284,6 +290,7 @@ class Simulation:
         queues = model.order_queues(
             worker.strategy,
             worker.served,
+            worker.get_rank,
             partial(self._count_busy, worker, job, previous and previous.job),
             priority_across_queues=worker.priority_across_queues,
         )
@@ -343,11 +350,12 @@ class Simulation:
     ) -> int:
         """Return how busy a queue is for least_busy: at least if the job was *fetched* from it, and else at most."""
         count, demands = self.model.count_queue(queue), self.get_demands(worker, queue)
-        later = worker.served[worker.served.index(queue) + 1 :] if queue in worker.served else None
+        served = [each for each in worker.served if worker.get_rank(each) == worker.get_rank(queue)]
+        later = served[served.index(queue) + 1 :] if queue in served else None
         if fetched and fetched.queue == queue:
             may_apply = later != [] or (acked and acked.queue == queue)
             return min([count, *demands]) if may_apply else count
-        later = worker.served if later is None else later
+        later = served if later is None else later
         is_passed_over = any(self.model.count_queue(each) < count for each in later)
         is_passed_over &= abs(self.model.now - self.started_at[queue]) >= BORROW_GAP_MS
         return (
@@ -971,6 +979,7 @@ class Simulation:
             worker.strategy,
             worker.is_standby,
             worker.priority_across_queues,
+            ranks=worker.ranks,
         )
         self.workers[self.workers.index(worker)] = replacement
 

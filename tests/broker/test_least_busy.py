@@ -1,4 +1,4 @@
-"""Queues share slots as tenants do."""
+"""Queues of the same rank share slots as tenants do."""
 
 from __future__ import annotations
 
@@ -6,7 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import INDEFINITELY, QueueOptions, WorkerInfo
+from celery_strategies.broker.models import (
+    INDEFINITELY,
+    QueueOptions,
+    WorkerInfo,
+    get_broadcast_queue,
+)
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.resumable.models import Competition
 from celery_strategies.resumable.store import save_checkpoint
@@ -33,7 +38,7 @@ def fetch(slots: list[Slot]) -> str:
 def find_yield(slot: Slot) -> str | None:
     """Return the queue for which a slot's job must yield."""
     assert slot.held
-    competition = Competition(1, slot.queues, slot.strategy)
+    competition = Competition(1, slot.queues, slot.strategy, ranks=slot.ranks)
     return save_checkpoint(slot.store, slot.held.tag, 1, "id", None, competition)[1]
 
 
@@ -299,3 +304,99 @@ def test_a_job_yields_for_a_busier_queue_that_has_stalled(fleet, clock):
     assert find_yield(slots[4]) is None
     clock.advance(0.2)
     assert find_yield(slots[4]) == "mail"
+
+
+def start_ranked_worker(fleet: Fleet, count: int, options=FAIR, **ranks: int) -> list[Slot]:
+    """Start a worker with the queues alerts, mail and exports."""
+    queues = f"alerts {QUEUES}"
+    fleet.declare(WorkerInfo("worker", queues=tuple(queues.split()), slots=count), *[options] * 3)
+    slots = [fleet.slot(queues, "least_busy") for _ in range(count)]
+    for slot in slots:
+        slot.ranks = ranks
+    return slots
+
+
+@with_and_without_tenants
+@pytest.mark.parametrize(
+    ("ranks", "expected"),
+    [
+        ({}, "ameameame"),
+        ({"other": 1}, "ameameame"),
+        ({"alerts": 1}, "aaamememe"),
+        ({"alerts": 1, "mail": 1}, "amamameee"),
+        ({"alerts": -5, "mail": 0}, "aaammmeee"),
+        ({"alerts": 7, "mail": 7, "exports": 7}, "ameameame"),
+    ],
+    ids=str,
+)
+def test_a_lower_rank_goes_first_and_equal_ranks_share(fleet, options, ranks, expected):
+    slots = start_ranked_worker(fleet, 9, options, **ranks)
+    for queue in ("alerts", "mail", "exports"):
+        fleet.publish(f"{queue}*3", queue)
+    assert fetch(slots) == expected
+
+
+def test_queues_share_the_slots_as_if_those_of_other_ranks_did_not_exist(fleet, clock):
+    """An idle queue that has had the last turn would let ``mail`` borrow the free slot, if its rank were the same."""
+    slots = start_ranked_worker(fleet, 4, alerts=1)
+    fleet.publish("bulk*1", "exports")
+    fetch(slots[:1])
+    fleet.publish("x*1 y*1", "mail")
+    fetch(slots[1:3])
+    fleet.publish("alert*1", "alerts")
+    assert fetch(slots[3:]) == "a"
+    clock.advance(60)
+    fleet.publish("bulk*1", "exports")
+    fleet.publish("quiet*1", "mail")
+    assert fetch(slots[3:]) == "b"
+
+
+def test_no_ranked_queue_starves_the_broadcasts(fleet):
+    [slot] = start_ranked_worker(fleet, 1, alerts=1)
+    broadcasts = get_broadcast_queue("worker")
+    slot.queues = (broadcasts, *slot.queues)
+    fleet.publish("alert*3", "alerts")
+    fleet.publish("broadcast*2", broadcasts.name)
+    assert fetch([slot] * 5) == "babaa"
+
+
+@with_and_without_tenants
+@pytest.mark.parametrize(("ranks", "expected"), [({}, None), ({"alerts": 1}, "alerts")], ids=str)
+def test_a_job_yields_for_a_lower_rank_however_busy_that_is(fleet, options, ranks, expected):
+    slots = start_ranked_worker(fleet, 3, options, **ranks)
+    fleet.publish("hog*1", "exports")
+    fetch(slots[:1])
+    fleet.publish("a*1 b*1 c*1", "alerts")
+    fetch(slots[1:])
+    assert find_yield(slots[0]) == expected
+
+
+@pytest.mark.parametrize(
+    ("ranks", "expected"),
+    [({"alerts": 1}, "exports"), ({"alerts": 1, "mail": 2}, None)],
+    ids=["same rank", "higher rank"],
+)
+def test_a_job_yields_for_a_less_busy_queue_only_within_its_rank(fleet, ranks, expected):
+    slots = start_ranked_worker(fleet, 3, **ranks)
+    fleet.publish("hog*3", "mail")
+    fetch(slots)
+    fleet.publish("a*1", "exports")
+    assert find_yield(slots[0]) == expected
+
+
+def test_a_lower_rank_also_goes_before_the_queue_for_which_a_job_has_yielded(fleet):
+    slots = start_ranked_worker(fleet, 2, alerts=1)
+    for queue in ("alerts", "mail", "exports"):
+        fleet.publish("a*1", queue)
+    fetched = [
+        fleet.store.fetch(
+            "worker",
+            slot.index,
+            slot.queues,
+            "least_busy",
+            ranks=slot.ranks,
+            preferred_queue="exports",
+        )
+        for slot in slots
+    ]
+    assert [reservation.queue for reservation in fetched] == ["alerts", "exports"]

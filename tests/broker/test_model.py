@@ -153,6 +153,8 @@ class RandomRun(LongJobSimulation):
         second.is_candidate = role < 0.9
         for worker in (first, second):
             worker.priority_across_queues = random.random() < 0.4
+            ranked = list(options)[: random.choice([0, 0, 1, 2, 3])]
+            worker.ranks = dict(zip(ranked, sorted(random.choices([-1, 5], k=3)), strict=False))
         super().__init__(store, random, options, [first, second])
         self.tenants = draw_subset(random, TENANTS, 4)
         self.priorities = draw_subset(random, PRIORITIES, 3)
@@ -854,7 +856,7 @@ class BusyQueuesRun(RandomRun):
     @staticmethod
     def draw_queues(random: Random) -> dict[str, QueueOptions]:
         kinds = [QueueOptions(), FAIR, replace(FAIR, share_by_time=True)]
-        return {f"q{n}": random.choice(kinds) for n in range(random.choice([2, 3]))}
+        return {f"q{n}": random.choice(kinds) for n in range(random.choice([2, 3, 4]))}
 
     def draw_actions(self) -> dict[Callable[[], None], float]:
         return {

@@ -51,7 +51,7 @@ def test_the_documented_strategy_shares_fetches_by_weight(make_worker, send, log
         worker.step()
     assert 55 <= Counter(log.read())["critical"] <= 65
     backlog = dict.fromkeys(names["WEIGHTS"], 2000)
-    fetches = itertools.islice(simulate_strategy(names["weighted"], backlog), 2000)
+    fetches = itertools.islice(simulate_strategy(names["weighted"], backlog, {}), 2000)
     counts = Counter(fetch.queue for fetch in fetches)
     assert {queue: round(count / 200) for queue, count in counts.items()} == names["WEIGHTS"]
 
@@ -105,7 +105,7 @@ def test_an_unknown_name_is_an_error_everywhere(app, redis, send):
     with pytest.raises(ImproperlyConfigured, match="'shortest': must be one of priority, "):
         load_settings({"strategies_strategy": "shortest"})
     with pytest.raises(ImproperlyConfigured, match="must be one of priority, "):
-        order_queues("shortest", Facts(["jobs"], ["jobs"], ["jobs"], len))
+        order_queues("shortest", Facts(["jobs"], ["jobs"], ["jobs"], len, len))
     with connect(app) as store, pytest.raises(ResponseError, match="INVALID strategy: shortest"):
         store.fetch("worker", 0, [], "shortest")
 

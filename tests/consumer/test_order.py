@@ -38,6 +38,14 @@ def test_ranks_override_the_order_of_the_queues_option(make_worker, backlog, log
     assert log.read() == ["r1", "r2", "r3", "r4", "e1", "e2", "e3", "a1", "a2"]
 
 
+def test_under_least_busy_a_rank_goes_first_and_the_other_queues_take_turns(
+    make_worker, backlog, log
+):
+    settings = {"strategies_strategy": "least_busy", "strategies_ranks": {"emails": 1}}
+    make_worker("alerts,reports,emails", **settings).drain()
+    assert log.read() == ["e1", "e2", "e3", "a1", "r1", "a2", "r2", "r3", "r4"]
+
+
 def test_command_line_overrides_the_settings(start_worker, backlog, log):
     start_worker(
         "alerts,reports,emails",

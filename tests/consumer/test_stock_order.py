@@ -36,12 +36,17 @@ def test_the_most_urgent_job_of_any_queue_goes_first_as_on_a_stock_worker(
             STOCK_ORDER,
             "the job with the highest priority in any queue, and among equals from mail, hooks in turn",
         ),
+        ({"strategies_strategy": "least_busy"}, "from the least busy of mail, hooks, and by"),
+        (
+            {"strategies_strategy": "least_busy", "strategies_ranks": {"hooks": 1}},
+            "from hooks, then from mail, and by",
+        ),
         (
             {"strategies_strategy": sorted},
             "from mail, hooks in the order of builtins.sorted, and by",
         ),
     ],
-    ids=["default", "stock", "custom"],
+    ids=["default", "stock", "shared", "ranked", "custom"],
 )
 def test_a_worker_with_several_queues_logs_its_order(app, make_worker, caplog, settings, message):
     caplog.set_level(logging.INFO)

@@ -304,7 +304,14 @@ def test_remote_control_is_audited_once_for_all_workers(jobs, make_worker):
     ]
 
 
-def test_a_worker_logs_a_starving_queue(clock, send, make_worker, caplog):
+@pytest.mark.parametrize(
+    ("strategy", "ranks", "warnings"),
+    [("priority", {}, 1), ("least_busy", {"alerts": 1}, 1), ("least_busy", {"other": 1}, 0)],
+)
+def test_a_worker_logs_a_starving_queue(
+    app, clock, send, make_worker, caplog, strategy, ranks, warnings
+):
+    app.conf.update(strategies_strategy=strategy, strategies_ranks=ranks)
     send("urgent", "alerts", "work", 600)
     send("a")
     worker = make_worker("alerts,jobs", strategies_lease=120)
@@ -314,4 +321,7 @@ def test_a_worker_logs_a_starving_queue(clock, send, make_worker, caplog):
     sidecar = worker.create_sidecar()
     for _ in range(2):
         list(sidecar._maintain())
-    assert caplog.text.count("serves alerts first. Start a worker with -P strategies -Q jobs") == 1
+    assert (
+        caplog.text.count("serves alerts first. Start a worker with -P strategies -Q jobs")
+        == warnings
+    )

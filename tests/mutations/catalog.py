@@ -48,6 +48,11 @@ MUTATIONS = {
     "long-jobs-shut-their-queue-out": Mutation(
         "broker/lua/delivery/_least_busy.lua", "count > lowest or had_slot", "had_slot"
     ),
+    "least-busy-ignores-ranks": Mutation(
+        "broker/lua/delivery/_strategies.lua",
+        "facts.rank and sort_by(order, facts.rank, 1) or order",
+        "order",
+    ),
     "demand-ignores-own-jobs": Mutation(
         "broker/lua/delivery/_least_busy.lua",
         "own + math.floor(",
@@ -272,6 +277,12 @@ MUTATIONS = {
         "resumable/lua/_preemption.lua",
         "turn and holds_as_much(turn, reservation, selection, is_optional)",
         "false",
+    ),
+    "no-yield-to-lower-rank": Mutation(
+        "resumable/lua/_preemption.lua", "selected.rank < own_rank", "false"
+    ),
+    "yield-to-higher-rank": Mutation(
+        "resumable/lua/_preemption.lua", " and selected.rank == own_rank"
     ),
     "plain-queue-is-never-busy": Mutation(
         "broker/lua/delivery/_least_busy.lua", "reservation.limits[1] ~= limit_id", "false"

@@ -86,10 +86,8 @@ def test_an_invalid_tenant_is_reported_as_the_setting(app):
         read(app)
 
 
-def test_ranks_keep_their_effect(app):
+def test_ranks_do_not_change_the_strategy(app):
     setup(app)
-    assert load_settings(app.conf, ranks=["alerts=1"]).strategy == "priority"
+    assert load_settings(app.conf, ranks=["alerts=1"]).strategy == "least_busy"
     app.conf.strategies_ranks = {"alerts": 1}
-    assert load_settings(app.conf).strategy == "priority"
-    app.conf.strategies_strategy = "least_busy"
     assert load_settings(app.conf).strategy == "least_busy"

@@ -332,7 +332,7 @@ def test_a_wrong_url_is_explained(client, path, status, message):
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_the_simulator_explains_each_fetch(client, strategy):
-    fetches = simulate_strategy(strategy, {"alerts": 1, "reports": 3, "exports": 2})
+    fetches = simulate_strategy(strategy, {"alerts": 1, "reports": 3, "exports": 2}, {})
     expected = " .*".join(f"{fetch.queue}: {fetch.reason}" for fetch in fetches)
     text = client.read(f"simulator?strategy={strategy}&alerts=1&reports=3&exports=2")
     assert re.search(expected, text)

@@ -11,7 +11,7 @@ from celery_strategies.admin.snapshot import Queue, Wait
 from celery_strategies.broker.models import STARVATION_SECONDS
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.operations.queries import JobList, StoredQueue
-from celery_strategies.strategies import get_deciding_fact
+from celery_strategies.strategies import find_outranking
 
 
 def add_waits(reader: MessageReader, queue: Queue, state: StoredQueue, now: float) -> Queue:
@@ -116,15 +116,15 @@ def _get_job_age(summary: MessageSummary, now: float) -> Wait | None:
 def _find_starving_behind(queue: Queue) -> list[str]:
     """Return the queues because of which a stalled queue starves, or an empty list if it does not.
 
-    It starves if all of its consumers use the ``priority`` strategy, have no free slot, and run jobs of queues with a
-    better rank.
+    It starves if none of its consumers has a free slot, and each runs jobs of queues that it always serves first.
     """
     preferred: dict[str, None] = {}
     for worker in queue.consumers:
         busy = {job.queue for job in worker.running_jobs}
-        names = [name for name in worker.queues[: worker.queues.index(queue.name)] if name in busy]
+        outranking = find_outranking(worker.strategy, worker.queues, worker.ranks, queue.name)
+        names = [name for name in outranking if name in busy]
         is_full = len(worker.running_jobs) >= worker.slots
-        if not (names and is_full and get_deciding_fact(worker.strategy) == "rank"):
+        if not (names and is_full):
             return []
         preferred.update(dict.fromkeys(names))
     return list(preferred)

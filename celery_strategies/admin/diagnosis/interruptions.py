@@ -42,7 +42,7 @@ def check_queues(snapshot: Snapshot) -> Iterator[Finding]:
         if preferred := queue.starving_behind:
             message = (
                 f"{queue.name} is starving: no job has started for {format_duration(queue.stalled_seconds)}, "
-                f"because the priority strategy serves {', '.join(preferred)} first"
+                f"because its workers serve {', '.join(preferred)} first"
             )
             yield Finding(
                 "starvation", message, STARVATION_REMEDY.format(queue=shlex.quote(queue.name))

@@ -14,7 +14,8 @@ from celery_strategies.settings import LimitRule
 #: For how long a queue's next job must wait behind queues of a better rank until the queue counts as starving.
 STARVATION_SECONDS = 60
 STARVATION_REMEDY = (
-    "Start a worker with -P strategies -Q {queue}, add slots, or use --strategy least_busy"
+    "Start a worker with -P strategies -Q {queue}, add slots, "
+    "or use --strategy least_busy and give these queues the same rank or none"
 )
 #: The end time of a pause that lasts until it is resumed.
 INDEFINITELY = 9_999_999_999_999

@@ -37,6 +37,8 @@ class WorkerInfo:
     polling_interval: float = 1
     #: In rank order.
     queues: tuple[str, ...] = ()
+    #: The rank of each queue that has one, even if the worker does not consume it at present.
+    ranks: Mapping[str, int] = field(default_factory=dict)
     slots: int = 0
     #: False until a slot has started to fetch.
     ready: bool = False

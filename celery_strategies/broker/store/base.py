@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from itertools import starmap
@@ -15,6 +15,7 @@ from celery_strategies.broker.functions import HEADER_LINES, Functions, Function
 from celery_strategies.broker.keys import DEFAULT_NAMES, Keys, KombuNames
 from celery_strategies.broker.models import JobRecord, QueueSpec
 from celery_strategies.broker.scripts import FUNCTION_SCRIPTS, load_library, load_script
+from celery_strategies.strategies import get_deciding_fact, number_ranks
 
 #: The number of members of a sorted set that one call reads or writes.
 PAGE_SIZE = 100
@@ -135,3 +136,13 @@ def encode_queues(queues: tuple[QueueSpec, ...]) -> list[str]:
     for queue in queues:
         arguments += (queue.name, "".join(map(str, queue.priorities)))
     return arguments
+
+
+def encode_ranks(
+    strategy: str, queues: Iterable[QueueSpec], ranks: Mapping[str, int] | None
+) -> str:
+    """Return the argument of ``fetch.lua`` with the ranks of *queues*. It is empty if their order says enough."""
+    if not ranks or get_deciding_fact(strategy) != "busy":
+        return ""
+    numbers = number_ranks((queue.name for queue in queues), ranks).values()
+    return " ".join(map(str, numbers)) if max(numbers, default=1) > 1 else ""

@@ -32,7 +32,7 @@ from celery_strategies.broker.models import (
     TaskLimit,
     serialize_rule,
 )
-from celery_strategies.broker.store.base import BaseStore, encode_queues
+from celery_strategies.broker.store.base import BaseStore, encode_queues, encode_ranks
 from celery_strategies.strategies import Strategy
 
 logger = logging.getLogger(__name__)
@@ -54,6 +54,7 @@ class ReservationOperations(BaseStore):
         queues: Sequence[QueueSpec],
         strategy: Strategy = "priority",
         *,
+        ranks: Mapping[str, int] | None = None,
         priority_across_queues: bool = False,
         ack: DeliveryTag | None = None,
         call_number: int = 0,
@@ -69,12 +70,13 @@ class ReservationOperations(BaseStore):
             slot: The index of the slot within the worker.
             queues: The queues to fetch from, in rank order.
             strategy: How to choose among the queues.
+            ranks: The rank of each queue that has one.
             priority_across_queues: Whether the strategy chooses only among the queues with the most urgent job.
             ack: The delivery that the slot has finished. A reservation that is not acked is returned again.
             call_number: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
             stats_entry: How the acked job has ended, from ``encode_stats_entry``.
             woken_for: The queue whose marker has woken the slot. The call passes that marker on.
-            preferred_queue: Is tried before the order of the strategy.
+            preferred_queue: Is tried first, except after the lower ranks of ``least_busy``.
             on_timer: If the call has set timers of limits, this is called with the seconds until the first is due.
 
         Returns:
@@ -91,6 +93,7 @@ class ReservationOperations(BaseStore):
             "1" if priority_across_queues else "0",
             woken_for,
             preferred_queue or "",
+            encode_ranks(strategy, queues, ranks),
             *encode_queues(tuple(queues)),
         )
         if timer_ms is not None and on_timer:

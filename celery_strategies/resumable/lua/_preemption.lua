@@ -98,25 +98,39 @@ local function holds_as_much(turn, reservation, selection, equal_may_go)
   return fair_share.is_passed_over(other, own) and not (equal_may_go and fair_share.is_passed_over(own, other))
 end
 
+-- Return the rank of a queue. One that the worker no longer consumes counts as one of the last.
+local function get_rank(selection, queue)
+  local rank
+  for _, selected in ipairs(selection) do
+    rank = selected.rank
+    if selected.queue == queue then
+      break
+    end
+  end
+  return rank
+end
+
 -- Return the queues with a job that may run, and that goes before a reserved job by the strategy or by its priority.
 -- Returns nil if the slot could thus go to a tenant that holds as much.
 local function find_urgent_queues(reservation, selection, standby)
-  local outranks = selection.deciding_fact == 'rank'
+  local is_earlier = selection.deciding_fact == 'rank'
+  local own_rank = get_rank(selection, reservation.queue)
   local found = {}
   local own_count = selection.deciding_fact == 'busy' and running.count_queue(reservation.queue)
   for _, selected in ipairs(selection) do
     local queue = selected.queue
-    outranks = outranks and queue ~= reservation.queue
-    local count = own_count and queue ~= reservation.queue and running.count_queue(queue)
+    is_earlier = is_earlier and queue ~= reservation.queue
+    local shares_slots = own_count and queue ~= reservation.queue and selected.rank == own_rank
+    local count = shares_slots and running.count_queue(queue)
     if count and count >= own_count then
       count = require('least_busy').discount(count, queue, selected.priorities, reservation, constants.YIELD_GAP_MS)
     end
-    local goes_first = outranks or count and count < own_count
+    local goes_first = is_earlier or selected.rank < own_rank or count and count < own_count
     for priority in (standby[queue] and '' or selected.priorities):gmatch('%d') do
       local is_urgent = goes_before(reservation, queue, priority, goes_first, selection.across_queues)
       local turn = is_urgent and dequeue.peek(reservation, queue, priority)
       -- A less busy queue gets the slot only if the job yields for it, and only until it is as busy.
-      local is_optional = own_count and not selection.across_queues and queue ~= reservation.queue
+      local is_optional = shares_slots and not selection.across_queues
       local is_refused = turn and holds_as_much(turn, reservation, selection, is_optional)
       if is_refused and not is_optional then
         return nil
@@ -167,7 +181,7 @@ local function claim_yield(reservation, queue)
 end
 
 -- Return the queue for which a reserved job must yield, or nil. `selection` is an array of the worker's queues in rank
--- order, each {queue, priorities}, and has the fields `deciding_fact` and `across_queues`. Like a fetch, this may
+-- order, each {queue, priorities, rank}, and has the fields `deciding_fact` and `across_queues`. Like a fetch, this may
 -- classify new messages and block subqueues.
 function preemption.decide(reservation, selection, time_slice_ms)
   local worker_id = reservations.parse_tag(reservation.tag)

@@ -47,5 +47,5 @@ def simulate() -> Response:
         run_time=run_time,
         tenants={row.name: row for row in rows if row.name in (heavy.tenant, light.tenant)},
         descriptions=DESCRIPTIONS,
-        fetches={name: list(simulate_strategy(name, backlog)) for name in STRATEGIES},
+        fetches={name: list(simulate_strategy(name, backlog, ranks={})) for name in STRATEGIES},
     )

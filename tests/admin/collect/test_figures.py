@@ -203,24 +203,27 @@ def test_the_throughput_of_a_queue_without_our_workers_is_unknown(command, fake_
 
 
 @pytest.mark.parametrize(
-    ("strategy", "slots", "minutes", "is_starving"),
+    ("strategy", "ranks", "slots", "minutes", "is_starving"),
     [
-        ("priority", 1, 21, True),
-        ("priority", 1, 0, False),
-        ("priority", 2, 21, False),
-        ("round_robin", 1, 21, False),
+        ("priority", {}, 1, 21, True),
+        ("priority", {}, 1, 0, False),
+        ("priority", {}, 2, 21, False),
+        ("round_robin", {"alerts": 1}, 1, 21, False),
+        ("least_busy", {}, 1, 21, False),
+        ("least_busy", {"alerts": 1}, 1, 21, True),
+        ("least_busy", {"alerts": 1, "jobs": 1}, 1, 21, False),
     ],
 )
 def test_a_queue_starves_behind_one_of_a_better_rank(
-    app, store, redis, send, fake_worker, command, strategy, slots, minutes, is_starving
+    app, store, redis, send, fake_worker, command, strategy, ranks, slots, minutes, is_starving
 ):
     send("a", "alerts")
     send("b")
-    fake_worker("web1", "alerts jobs", slots, strategy=strategy).fetch()
+    fake_worker("web1", "alerts jobs", slots, strategy=strategy, ranks=ranks).fetch()
     store.maintain_queues([QueueSpec("jobs")])
     stall(redis, "jobs", minutes)
     assert get_samples(app)["starving", "jobs"] == is_starving
-    assert ("strategy serves alerts first" in command("status")) == is_starving
+    assert ("its workers serve alerts first" in command("status")) == is_starving
     advice = command("doctor", int(is_starving))
     assert ("Start a worker with -P strategies -Q jobs" in advice) == is_starving
 

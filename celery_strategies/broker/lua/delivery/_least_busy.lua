@@ -12,6 +12,8 @@
 --
 -- A job that starts because of the demand *borrows* its slot. For jobs without a tenant, the demand has the slots that
 -- they have borrowed since a job of the queue last ended, in place of all their running jobs.
+--
+-- Only queues of the same rank are compared. They share the slots as if the worker had no other queues.
 local reservations = require('reservations')
 local running = require('running')
 local selection = require('selection')
@@ -58,15 +60,12 @@ function least_busy.discount(count, queue, priorities, reservation, min_gap_ms)
   return count
 end
 
--- Return by position how busy each queue of a fetch is, unless it is known to be empty. A queue's demand counts only if
--- a less busy queue has had a turn since its own, or if it had borrowed this slot. `fetch.is_discounted` then says by
--- position whether the demand was lower.
-function least_busy.count(fetch, turns)
-  local counts = {}
+-- Add to `counts` how busy each of the queues of one rank is, given in the order of their turns. A queue's demand counts
+-- only if a less busy queue has had a turn since its own, or if it had borrowed this slot.
+local function count_within_rank(fetch, turns, counts)
   local lowest = math.huge
   local previous = fetch.previous
   local uncounted = {} -- The running jobs of an empty queue are counted only if a comparison needs them.
-  fetch.is_discounted = {}
   for turn = #turns, 1, -1 do
     local position = turns[turn]
     local queue = fetch.names[position]
@@ -89,6 +88,27 @@ function least_busy.count(fetch, turns)
       end
       lowest = math.min(lowest, counts[position])
     end
+  end
+end
+
+-- Return the positions in `turns`, in one array for each rank.
+local function group_by_rank(turns, ranks)
+  local groups = {}
+  for _, position in ipairs(turns) do
+    local rank = ranks[position]
+    groups[rank] = groups[rank] or {}
+    table.insert(groups[rank], position)
+  end
+  return groups
+end
+
+-- Return by position how busy each queue of a fetch is, unless it is known to be empty. `fetch.is_discounted` then says
+-- by position whether the queue's demand was lower than its running jobs.
+function least_busy.count(fetch, turns)
+  local counts = {}
+  fetch.is_discounted = {}
+  for _, group in ipairs(fetch.ranks and group_by_rank(turns, fetch.ranks) or { turns }) do
+    count_within_rank(fetch, group, counts)
   end
   return counts
 end

@@ -2,6 +2,7 @@
 --
 -- `fetch` is a table that describes one call of fetch.lua:
 --   worker_id, slot, across_queues, preferred_queue, woken_for   as in the script's arguments
+--   ranks                        by position, from 1. False if they are all the same, or if the strategy needs none.
 --   previous                     the reservation that the call has acked, or nil
 --   standby                      on which queues the worker is a standby, or nil; see _registration.lua
 --   last_position, stored_turns  the fields `round_robin` and `turns` of the worker's hash; see _strategies.lua
@@ -42,6 +43,15 @@ local function describe_queues(first)
     queues.first_list[position + 1] = #queues.lists + 1
   end
   return queues
+end
+
+-- Return the ranks in an argument such as '1 2 2', by position.
+function selection.parse_ranks(argument)
+  local ranks = {}
+  for digits in argument:gmatch('%d+') do
+    ranks[#ranks + 1] = tonumber(digits)
+  end
+  return ranks
 end
 
 -- Return how many places exist in the queues between two positions.
@@ -181,12 +191,23 @@ local function pop_by_priority(fetch, order)
   end
 end
 
--- Pop a job from the first queue that has one which may run: the preferred queue, and then the positions in `order`.
--- Returns the queue's position and what pop_queue() does.
+-- Return a copy of `order` that also has a position before all others of its rank.
+local function put_first(order, position, ranks)
+  local index = 1
+  while ranks and order[index] and ranks[order[index]] < ranks[position] do
+    index = index + 1
+  end
+  local copy = { unpack(order) }
+  table.insert(copy, index, position)
+  return copy
+end
+
+-- Pop a job from the first queue in `order` that has one which may run. The preferred queue is tried before the others
+-- of its rank. Returns the queue's position and what pop_queue() does.
 function selection.pop(fetch, order)
   for position, queue in ipairs(fetch.names) do
     if queue == fetch.preferred_queue then
-      order = { position, unpack(order) }
+      order = put_first(order, position, fetch.ranks)
     end
   end
   if fetch.across_queues then

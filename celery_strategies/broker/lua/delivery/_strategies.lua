@@ -11,16 +11,16 @@ local strategies = { by_name = by_name }
 -- Return the queues that have a value, sorted by `sign` times that. The earlier one wins a tie.
 local function sort_by(queues, values, sign)
   local order = {}
-  local ranks = {}
-  for rank, queue in ipairs(queues) do
+  local indexes = {}
+  for index, queue in ipairs(queues) do
     if values[queue] then
       order[#order + 1] = queue
-      ranks[queue] = rank
+      indexes[queue] = index
     end
   end
   table.sort(order, function(a, b)
     if values[a] == values[b] then
-      return ranks[a] < ranks[b]
+      return indexes[a] < indexes[b]
     end
     return sign * values[a] < sign * values[b]
   end)
@@ -47,9 +47,10 @@ function by_name.min_len(facts)
   return sort_by(facts.queues, facts.length, 1)
 end
 
--- Try the queue with the fewest running jobs first. Equals take turns.
+-- Try the lowest rank first, and within a rank the queue with the fewest running jobs. Equals take turns.
 function by_name.least_busy(facts)
-  return sort_by(facts.turns, facts.busy, 1)
+  local order = sort_by(facts.turns, facts.busy, 1)
+  return facts.rank and sort_by(order, facts.rank, 1) or order
 end
 
 -- Return all positions, beginning after `offset`. For example, rotate(3, 1) is {2, 3, 1}.
@@ -99,6 +100,11 @@ function compute.length(fetch)
     end
   end
   return lengths
+end
+
+-- For each queue its rank, from 1. False if all have the same.
+function compute.rank(fetch)
+  return fetch.ranks
 end
 
 -- For each queue that may have jobs, how busy it is: see _least_busy.lua.

@@ -1,8 +1,8 @@
 -- Ack a slot's previous job and reserve its next one.
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the stats entry of the acked
 --   job (optional; see _stats.lua), 1 if priorities count across queues, the queue for whose marker the slot was woken
---   (optional), a queue to try first (optional), then for each queue in rank order:
---   name, priorities (digits, such as '0369')
+--   (optional), a queue to try first within its rank (optional), the rank of each queue (optional, such as '1 2 2'),
+--   then for each queue in rank order: name, priorities (digits, such as '0369')
 -- Returns: {job, milliseconds until the first timer that the call has set}. The job is {delivery tag, queue, message,
 --   fencing token, subqueue, sequence id, paused tasks, reference, the record if it has changes to the message}, or nil
 --   if no job may run.
@@ -27,7 +27,8 @@ local stats_entry = ARGV[7]
 local across_queues = ARGV[8]
 local woken_for = ARGV[9]
 local preferred_queue = ARGV[10]
-local FIRST_QUEUE_ARGUMENT = 11
+local ranks = ARGV[11]
+local FIRST_QUEUE_ARGUMENT = 12
 
 this_call.promoter = worker_id
 
@@ -134,6 +135,7 @@ local fetch = {
   across_queues = across_queues == '1',
   preferred_queue = preferred_queue,
   woken_for = woken_for,
+  ranks = ranks ~= '' and selection.parse_ranks(ranks),
   standby = commands.decode(worker.standby, worker_key),
   last_position = worker.round_robin,
   stored_turns = worker.turns,
