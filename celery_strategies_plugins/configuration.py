@@ -32,6 +32,7 @@ SETTINGS = {
     "time_slice",
     "fair_share",
     "fair_share_by",
+    "fair_share_exclude",
     "fair_key_header",
     "fair_weight_header",
     "fair_concurrency_header",

@@ -77,7 +77,7 @@ from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.errors import StrategiesError, truncate_line
 from celery_strategies.partitions import PartitionStore
-from celery_strategies.settings import ALL_TENANTS, read_settings, validate_name
+from celery_strategies.settings import read_settings, validate_name
 from celery_strategies.stats.buckets import Resolution
 from celery_strategies.stats.models import UsageByTenant
 from celery_strategies.stats.store import get_usage
@@ -347,7 +347,8 @@ class Client:
         """Return a job's position among the queued jobs of its own tenant, from 1, or None if it is not queued.
 
         The position is an estimate: a job with a higher priority, or one that comes due, may still go first, and one
-        that waits for a limit may be passed. On a cluster, only the jobs of the same partition count.
+        that waits for a limit may be passed. On a cluster, only the jobs of the same partition count. In a queue that
+        is excluded from fair share, the jobs of all tenants count.
 
         Args:
             task_id: The id of the job.
@@ -750,7 +751,8 @@ class Client:
             store.pause(target.pause_id, until_ms)
         self._audit("pause", **target._asdict(), duration=to_seconds(duration))
         return Change(
-            f"{target.describe()} is {format_pause(until_ms / 1000)}", check_tenant(stores, target)
+            f"{target.describe()} is {format_pause(until_ms / 1000)}",
+            check_tenant(self.app, stores, target),
         )
 
     @_connected
@@ -773,7 +775,7 @@ class Client:
 
     def _resume(self, target: Target) -> Change:
         queue, tenant, _ = target
-        stores = find_stores(self.app, self.store, target)
+        stores = find_stores(self.app, self.store, target, is_undo=True)
         now = queries.get_time(self.store)
         paused = set[str | None]()  # The queues in which the target is paused. None stands for all.
         for store in stores:
@@ -840,11 +842,11 @@ class Client:
         if target.task:
             import_task_names(self.app)  # Their routes and limits decide.
         override.validate(self.store)
-        for store in (stores := find_stores(self.app, self.store, target, is_limit=True)):
+        stores = find_stores(self.app, self.store, target, is_limit=True, is_undo=reset)
+        for store in stores:
             override.apply(store)
         self._audit("set limit", **target._asdict(), **(parts or {"reset": True}))
-        warning = None if target.tenant == ALL_TENANTS else check_tenant(stores, target)
-        return Change(override.describe(stores[0]), warning)
+        return Change(override.describe(stores[0]), check_tenant(self.app, stores, target))
 
     @_connected
     def set_weight(
@@ -873,7 +875,7 @@ class Client:
             raise ValueError(
                 f"the weight must be a number from {MIN_WEIGHT:f} to {MAX_WEIGHT:.0f}. To stop a tenant, use `pause`"
             )
-        stores = find_stores(self.app, self.store, target)
+        stores = find_stores(self.app, self.store, target, is_undo=reset)
         if weight is not None:
             reject_wildcard(stores, target)
         for store in stores:
@@ -881,7 +883,7 @@ class Client:
         change = {"reset": True} if weight is None else {"weight": weight}
         self._audit("set weight", **target._asdict(), **change)
         result = "its default weight" if weight is None else f"weight {weight:g}"
-        return Change(f"{target.describe()} has {result}", check_tenant(stores, target))
+        return Change(f"{target.describe()} has {result}", check_tenant(self.app, stores, target))
 
     @_connected
     def set_retention(

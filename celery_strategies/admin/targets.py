@@ -13,7 +13,7 @@ from celery_strategies.admin.collect.read import collect_snapshot, get_own_prior
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.formatting import build_command
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import LimitId, QueueSpec
+from celery_strategies.broker.models import LimitId, QueueSpec, is_broadcast_queue
 from celery_strategies.broker.models.ids import Target, normalize_tenant
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.limits import get_limits, get_overrides
@@ -22,12 +22,23 @@ from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.partitions import PartitionStore
 from celery_strategies.publishing.limits import get_limit_names, matches_limit_name
 from celery_strategies.settings import ALL_TENANTS, load_settings, read_settings
+from celery_strategies.settings.loader import read_settings_ignoring_conflicts
+from celery_strategies.worker.limit_overrides import describe_skipped_queues
 
 
 def find_stores(
-    app: Celery, store: PartitionStore, target: Target, *, is_limit: bool = False
+    app: Celery,
+    store: PartitionStore,
+    target: Target,
+    *,
+    is_limit: bool = False,
+    is_undo: bool = False,
 ) -> list[PartitionStore]:
-    """Return the partitions in which to change a target. Raise StrategiesError if it does not exist."""
+    """Return the partitions in which to change a target. Raise StrategiesError if it does not exist.
+
+    A tenant's pause, limit or weight can be undone even in a queue that has since been excluded from fair share. Jobs
+    that were classified before may still wait for that.
+    """
     queue, tenant, task = target
     if task:
         (_require_task_limit if is_limit else _require_task)(app, store, task)
@@ -43,17 +54,34 @@ def find_stores(
                 other_store, [spec]
             ):
                 stores.append(other_store)
-    if tenant not in (None, ALL_TENANTS) and not _find_tenant_queues(stores, queue):
+    if tenant is not None and queue in _find_excluded_queues(app, stores):
+        if not is_undo:
+            raise StrategiesError(
+                f"{queue} is excluded from fair share, so a tenant's pause, limit or weight would have no effect there"
+            )
+    elif tenant not in (None, ALL_TENANTS) and not _find_tenant_queues(stores, queue):
         raise StrategiesError(
             f"{queue} has no tenants yet: start its workers with -P strategies and strategies_fair_share"
         )
     return stores
 
 
-def check_tenant(stores: list[PartitionStore], target: Target) -> str | None:
-    """Return a warning if a target's tenant has no jobs."""
-    if (tenant := target.tenant) is None:
+def check_tenant(app: Celery, stores: list[PartitionStore], target: Target) -> str | None:
+    """Return a warning if a change for a tenant skips some queues, or if the tenant has no jobs."""
+    if target.tenant is None:
         return None
+    excluded = _find_excluded_queues(app, stores)
+    if target.queue in excluded:
+        return None  # Only an undo gets here.
+    skipped = None if target.queue else describe_skipped_queues(excluded)
+    where = target.queue or ("any other queue" if skipped else "any queue")
+    unknown = None if target.tenant == ALL_TENANTS else _check_jobs(stores, target, where)
+    return "; ".join(filter(None, [skipped, unknown])) or None
+
+
+def _check_jobs(stores: list[PartitionStore], target: Target, where: str = "") -> str | None:
+    """Return a warning if a target's tenant has no jobs in the queues that have tenants, which *where* describes."""
+    tenant = str(target.tenant)
     if not (queues := _find_tenant_queues(stores, target.queue)):
         return "this has no effect until a worker runs with fair share"
     known = {
@@ -70,7 +98,7 @@ def check_tenant(stores: list[PartitionStore], target: Target) -> str | None:
     known.update(*(queries.sample_tenants(store, name)[0] for store, name in queues))
     matches = get_close_matches(tenant, filter(None, known - {tenant}), n=1)
     hint = f"; did you mean {matches[0]}?" if matches else ""
-    return f"{tenant} has no queued or running jobs in {target.queue or 'any queue'}{hint}"
+    return f"{tenant} has no queued or running jobs in {where}{hint}"
 
 
 def expand_wildcard(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -84,7 +112,7 @@ def expand_wildcard(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def reject_wildcard(stores: list[PartitionStore], target: Target) -> None:
     """Raise ValueError for the tenant ``*``, unless a tenant of that name has jobs."""
-    if target.tenant == normalize_tenant(ALL_TENANTS) and check_tenant(stores, target):
+    if target.tenant == normalize_tenant(ALL_TENANTS) and _check_jobs(stores, target):
         raise ValueError("'*' stands for all tenants only in a limit. Name one tenant")
 
 
@@ -117,6 +145,22 @@ def check_resumed(
 def _has_backoffs(app: Celery, store: PartitionStore) -> bool:
     """Return whether any back-off holds jobs. Only then is it worth importing the app's tasks to see whose it is."""
     return any(limit.backoff_until for limit in collect_snapshot(app, store).task_limits.values())
+
+
+def _find_excluded_queues(app: Celery, stores: list[PartitionStore]) -> set[str]:
+    """Return the queues that the app's settings, or a live worker's, exclude from fair share."""
+    excluded = set(read_settings_ignoring_conflicts(app.conf).fair_share_exclude)
+    for store in stores:
+        workers = get_workers(store, queries.get_time(store))
+        served = {
+            queue
+            for worker in workers
+            if worker.is_alive and worker.tenant_header
+            for queue in worker.queues
+            if not is_broadcast_queue(queue)
+        }
+        excluded |= served - {name for _, name in _find_tenant_queues([store], None)}
+    return excluded
 
 
 def _find_tenant_queues(

@@ -33,7 +33,7 @@ def build_queue_options(queue: Queue, settings: Settings) -> QueueOptions:
             share_by_time=share_by_time,
             ordered=True,
         )
-    if settings.has_tenant_header:
+    if settings.has_tenant_header and queue.name not in settings.fair_share_exclude:
         return replace(
             options,
             tenant_header=settings.fair_key_header,

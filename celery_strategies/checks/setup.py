@@ -103,6 +103,7 @@ def _get_queue_settings(settings: Settings) -> dict[str, Collection[str]]:
         "priority_levels": settings.priority_levels,
         "single_active_consumer": settings.single_active_consumer,
         "stop_at_failure": settings.stop_at_failure,
+        "fair_share_exclude": settings.fair_share_exclude,
         "limits": settings.limits.queues,
         "max_backlog": settings.max_backlog,
     }

@@ -21,7 +21,7 @@ from celery_strategies.admin.formatting import (
     format_time,
 )
 from celery_strategies.admin.internal import UsageByTenant, normalize_tenant
-from celery_strategies.admin.snapshot import TenantState
+from celery_strategies.admin.snapshot import Snapshot, TenantState
 from celery_strategies.cli.options import (
     Duration,
     format_example,
@@ -77,7 +77,7 @@ def tenants(
         print_json([serialize_tenant(row, usage) for row in rows + others])
         return
     if not queues:
-        print_line("No tenants: start a worker with the setting strategies_fair_share.")
+        print_line(_explain_no_tenants(snapshot, queue))
         return
     scope = format_count(len(queues), "queue") if queues[1:] else queues[0].name
     title = f"{scope}: {format_count(len(rows), 'tenant')}"
@@ -94,6 +94,13 @@ def tenants(
             click.echo()
             print_line(crowding.message)
             print_hint(crowding.hint, indent=2)
+
+
+def _explain_no_tenants(snapshot: Snapshot, queue: str | None) -> str:
+    """Say why a queue, or every queue, has no tenants."""
+    if snapshot.select_tenant_queues():
+        return f"No tenants: {queue} has no fair share, so it ignores them."
+    return "No tenants: start a worker with the setting strategies_fair_share."
 
 
 def _build_others(usage: UsageByTenant) -> list[TenantRow]:

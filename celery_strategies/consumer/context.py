@@ -123,6 +123,7 @@ class WorkerContext(SlotContext):
             priority_across_queues=settings.priority_across_queues,
             consumer_priority=settings.consumer_priority,
             ranks=dict(settings.ranks),
+            tenant_header=settings.fair_key_header if settings.fair_share else "",
             lease=settings.usual_lease,
             short_lease=settings.short_lease,
             lost_job_grace=settings.lost_job_grace,

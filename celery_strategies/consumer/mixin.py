@@ -136,10 +136,10 @@ class StrategyConsumerMixin(ConsumerMixin):
     The consumer handles one message at a time. A message that the callbacks neither ack nor reject is redelivered.
 
     These settings are attributes, without the `strategies_` prefix: `consumer_priority`, `fair_concurrency_header`,
-    `fair_key_header`, `fair_share`, `fair_share_by`, `fair_weight_header`, `group_key_header`, `group_mode`,
-    `heartbeat_interval`, `lease`, `limits`, `lost_job_grace`, `max_deliveries`, `partition`, `polling_interval`,
-    `priority_across_queues`, `priority_levels`, `ranks`, `sentinel_pause`, `single_active_consumer`, `stop_at_failure`,
-    `strategy`.
+    `fair_key_header`, `fair_share`, `fair_share_by`, `fair_share_exclude`, `fair_weight_header`, `group_key_header`,
+    `group_mode`, `heartbeat_interval`, `lease`, `limits`, `lost_job_grace`, `max_deliveries`, `partition`,
+    `polling_interval`, `priority_across_queues`, `priority_levels`, `ranks`, `sentinel_pause`,
+    `single_active_consumer`, `stop_at_failure`, `strategy`.
 
     Example:
         ```python

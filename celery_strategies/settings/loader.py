@@ -106,7 +106,7 @@ def read_settings_ignoring_conflicts(conf: Mapping[str, object]) -> Settings:
     """Return each setting that is valid alone, even if it requires another that is missing.
 
     A command that loads no Django app misses the ``setup()`` of an ``AppConfig``, and so sees no fair share. The
-    workers and the producers still apply ``strategies_max_backlog``.
+    workers and the producers still apply ``strategies_max_backlog`` and ``strategies_fair_share_exclude``.
     """
     values: dict[str, Any] = {
         name: entry.value for name, entry in _collect_entries(conf)[0].items()
@@ -278,9 +278,23 @@ def _find_conflicts(
         )
         yield "limits", ImproperlyConfigured(message)
 
-    for name in ("event_fair_share", "max_backlog"):
-        if getattr(settings, name) and not settings.fair_share:
-            yield conflict(name, "requires strategies_fair_share, which may be True")
+    for name, requirement in _find_missing_fair_share(settings, keys):
+        yield conflict(name, requirement)
+
+
+def _find_missing_fair_share(
+    settings: Settings, keys: Mapping[str, str]
+) -> Iterator[tuple[str, str]]:
+    """Yield the name and the requirement of each setting that needs fair share where it is off."""
+    if not settings.fair_share:
+        for name in ("event_fair_share", "fair_share_exclude", "max_backlog"):
+            if getattr(settings, name):
+                yield name, "requires strategies_fair_share, which may be True"
+        return
+    limited = settings.max_backlog if isinstance(settings.max_backlog, Mapping) else {}
+    if both := limited.keys() & settings.fair_share_exclude:
+        excluding = keys["fair_share_exclude"]
+        yield "max_backlog", f"must not name the queue {min(both)}, since {excluding} lists it"
 
 
 def _find_duplicate_headers(

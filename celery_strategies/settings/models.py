@@ -23,6 +23,7 @@ CONSUMER_ATTRIBUTES = (
     "consumer_priority",
     "fair_share",
     "fair_share_by",
+    "fair_share_exclude",
     "fair_key_header",
     "fair_weight_header",
     "limits",
@@ -138,7 +139,9 @@ CheckName = Literal[
     "persistence",
     "polling",
     "priorities",
+    "producers",
     "queue expiry",
+    "queue order",
     "replica",
     "restarts",
     "retries",
@@ -149,6 +152,7 @@ CheckName = Literal[
     "stock workers",
     "stopped",
     "tasks",
+    "tenant order",
     "throttled",
     "versions",
 ]
@@ -217,6 +221,7 @@ class Settings:
         time_slice: Seconds for which a job runs before it yields at a checkpoint.
         fair_share: The tenant resolver, called with an ``OutgoingJob``, or True if producers set the header themselves.
         fair_share_by: Whether tenants share job starts or run time.
+        fair_share_exclude: Queues that ignore tenants, as they would in an app without fair share.
         fair_key_header: Header that holds the tenant.
         fair_weight_header: Header that holds the tenant's weight.
         fair_concurrency_header: Header that holds the tenant's concurrency limit.
@@ -251,6 +256,7 @@ class Settings:
     time_slice: float = 30.0
     fair_share: Callable[[Any], object] | Literal[True] | None = None
     fair_share_by: Literal["jobs", "time"] = "jobs"
+    fair_share_exclude: tuple[str, ...] = ()
     fair_key_header: str = "fair_key"
     fair_weight_header: str = "fair_weight"
     fair_concurrency_header: str = "fair_concurrency"
@@ -305,6 +311,8 @@ class Settings:
 
     def get_max_backlog(self, queue: str) -> int | None:
         """Return how many jobs one tenant may have waiting in a queue, or None if there is no limit."""
+        if queue in self.fair_share_exclude:
+            return None
         if isinstance(self.max_backlog, Mapping):
             return self.max_backlog.get(queue)
         return self.max_backlog

@@ -370,6 +370,7 @@ VALIDATORS: dict[str, Validator] = {
     "time_slice": validate_time_slice,
     "fair_share": _validate_fair_share,
     "fair_share_by": partial(_validate_choice, choices=("jobs", "time")),
+    "fair_share_exclude": _validate_queue_names,
     "fair_key_header": _validate_header_name,
     "fair_weight_header": _validate_header_name,
     "fair_concurrency_header": _validate_header_name,

@@ -118,7 +118,7 @@ def replay_log(
         jobs: In the order of their submission.
         slots: The number of slots of all workers together. Each serves all queues.
         discipline: How a free slot chooses its job.
-        settings: The strategy and the ranks, which "fifo" ignores.
+        settings: The strategy, the ranks and the queues without fair share. "fifo" ignores those.
         prefetch: For "fifo", how many jobs the workers hold for each slot besides the running one.
 
     Returns:
@@ -139,7 +139,8 @@ def replay_log(
             now, number, ended = heapq.heappop(running)
             worker.finish(ended, jobs[number].run_time)
         while submitted < len(jobs) and (job := jobs[submitted]).submitted_at == now:
-            worker.add(submitted, job.queue, "" if discipline == "fifo" else job.tenant, job.weight)
+            is_fifo = discipline == "fifo" or job.queue in settings.fair_share_exclude
+            worker.add(submitted, job.queue, "" if is_fifo else job.tenant, job.weight)
             submitted += 1
         while len(running) + len(held) < capacity and worker:
             held.append(worker.fetch(now, ended))

@@ -46,10 +46,19 @@ class Line(NamedTuple):
 
 
 class Charts:
-    """The statistics of all queues, or of one, for the URL's ``period``, or for its ``from`` and ``to``."""
+    """The statistics of all queues, or of one, for the URL's ``period``, or for its ``from`` and ``to``.
+
+    The usage of a queue without fair share counts among the *others*, and not as that of jobs that lack a tenant. With
+    *only_fair_queues*, it is left out.
+    """
 
     def __init__(
-        self, snapshot: Snapshot, queue: str | None = None, default: str = "10 min"
+        self,
+        snapshot: Snapshot,
+        queue: str | None = None,
+        default: str = "10 min",
+        *,
+        only_fair_queues: bool = False,
     ) -> None:
         now = int(snapshot.now)
         start = _parse_time("from")
@@ -81,9 +90,12 @@ class Charts:
         #: The backlog when the first interval began.
         self._backlog_before = 0
         for name, intervals in (cache.get() or {}).items():
-            if queue not in (None, name):
+            is_fair = name not in snapshot.queues or snapshot.queues[name].has_tenants
+            if queue not in (None, name) or (only_fair_queues and not is_fair):
                 continue
-            filled = list(fill_backlogs(intervals))
+            filled = [
+                each if is_fair else each.keep_heaviest(0) for each in fill_backlogs(intervals)
+            ]
             self._backlog_before += _get_backlog_before(filled, start, finest.interval)
             for measured in filled:
                 if measured.end > start and (end is None or measured.start < end):

@@ -41,7 +41,7 @@ from celery_strategies.publishing.limits import find_declared_rule, get_rate_lim
 from celery_strategies.settings import ALL_TENANTS, read_settings
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.utils import override_item
-from celery_strategies.worker.limit_overrides import PARTS, Override
+from celery_strategies.worker.limit_overrides import PARTS, Override, describe_skipped_queues
 from celery_strategies.worker.pools.base import SlotHandle, SlotPool, is_revoking
 from celery_strategies.worker.scheduled import ScheduledJobs
 
@@ -186,11 +186,19 @@ class ControlStore:
 
 
 def _check_names(app: Celery, target: Target, *, is_limit: bool = False) -> dict[str, str]:
-    """Return a reply's ``warning`` for a name that may be mistyped. That is no error, as other workers may know it."""
+    """Return a reply's ``warning`` for a name that may be mistyped, or for the queues that a change skips.
+
+    An unknown name is no error, as other workers may know it.
+    """
     if target.tenant == normalize_tenant(ALL_TENANTS) and not is_limit:
         return {"warning": "'*' stands for all tenants only in a limit"}
     if target.queue and target.queue not in app.amqp.queues:
         return {"warning": f"this worker does not know the queue {target.queue}"}
+    if target.tenant:
+        excluded = read_settings(app.conf)[0].fair_share_exclude
+        skipped = [queue for queue in excluded if target.queue in (None, queue)]
+        if warning := describe_skipped_queues(skipped):
+            return {"warning": warning}
     if target.task and is_limit:
         if not find_declared_rule(app, read_settings(app.conf)[0].limits, target.task):
             return {"warning": f"no task of this worker declares the limit {target.task}"}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from celery import Celery
@@ -80,6 +80,14 @@ class Override:
             if overall_rule := _format_rule(overall):
                 result += f". Its limit in all queues also applies: {overall_rule}"
         return f"{self.target.describe(is_limit=True)}: {result}"
+
+
+def describe_skipped_queues(excluded: Collection[str]) -> str | None:
+    """Return the warning that a tenant's pause or limit skips the queues that are excluded from fair share, if any."""
+    if not excluded:
+        return None
+    verb = "is" if len(excluded) == 1 else "are"
+    return f"this does not apply in {', '.join(sorted(excluded))}, which {verb} excluded from fair share"
 
 
 def read_limit(app: Celery, store: PartitionStore, limit_id: LimitId) -> Limit:

@@ -128,7 +128,7 @@ def _find_ignored(app: Celery, settings: Settings) -> list[str]:
         ignored.append("the order within groups")
     if len(queues) > 1 and (settings.ranks or settings.strategy != Settings.strategy):
         ignored.append("the strategy and the ranks of its queues")
-    if settings.fair_share:
+    if settings.fair_share and set(queues).difference(settings.fair_share_exclude):
         ignored.append("fair share")
     return ignored
 

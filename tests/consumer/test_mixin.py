@@ -80,6 +80,14 @@ def test_consumes_by_strategy_and_rank_and_stops_on_sigterm(redis, publish, star
     assert wait_for_exit(program, 5) == 0
 
 
+def test_an_excluded_queue_ignores_the_tenants_of_its_messages(publish, run_program, log):
+    for queue in "ab":
+        publish(queue, "1 2", headers={"fair_key": "acme"})
+        publish(queue, "3", headers={"fair_key": "bolt"})
+    run_program(fair_share=True, fair_share_exclude=["b"])
+    assert log.read() == ["a:1", "a:3", "a:2", "b:1", "b:2", "b:3"]
+
+
 def test_messages_can_be_acknowledged_rejected_or_requeued(redis, publish, run_program, log):
     publish("a", "1", "reject")
     publish("a", "2", "requeue")

@@ -103,6 +103,7 @@ def test_valid_values_are_normalized(name: str, value: Any, expected: Any) -> No
         ("max_backlog", True, "must be an integer of at least 1"),
         ("max_backlog", 1000, "requires strategies_fair_share"),
         ("max_backlog", {"imports": 1000}, "requires strategies_fair_share"),
+        ("fair_share_exclude", 5, "must be a list of queue names"),
         ("limits", 5, "must be a dict such as"),
     ],
 )
@@ -160,6 +161,14 @@ def test_error_includes_setting_value_and_requirement(
         (
             {"group_mode": "fifo", "fair_share": True},
             "strategies_group_mode = 'fifo': must not be set together with strategies_fair_share",
+        ),
+        (
+            {"fair_share_exclude": ["ledger"]},
+            "strategies_fair_share_exclude = ('ledger',): requires strategies_fair_share",
+        ),
+        (
+            {"fair_share": True, "fair_share_exclude": ["ledger"], "max_backlog": {"ledger": 5}},
+            "strategies_max_backlog = {'ledger': 5}: must not name the queue ledger, since",
         ),
     ],
 )

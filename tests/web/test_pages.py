@@ -368,3 +368,18 @@ def test_unique_jobs_backoffs_and_costs_are_shown(app, client, store, fake_worke
     assert "It is unique until its end, and has merged 1 duplicate" in client.read(
         f"job?id={job_id}"
     )
+
+
+def test_no_page_misses_the_tenants_of_an_excluded_queue(app, client, clock, send, make_worker):
+    app.conf.update(strategies_fair_share=True, strategies_fair_share_exclude=["ledger"])
+    worker = make_worker("ledger,jobs", strategies_strategy="least_busy")
+    send("a b c d", "ledger")
+    send("e f g h", "jobs", tenant="acme")
+    worker.run_for(clock, 20)
+    send("waiting", "ledger", tenant="acme", task_id="entry-7")
+    for path in ("", "queues", "queue?name=ledger", "tenants", "tenants?queue=ledger"):
+        markup = client.get(path).text.partition("<footer")[0]  # The charts' data are attributes.
+        assert "no tenant" not in markup
+        assert "strategies_fair_share" not in markup
+    assert "lighter tenants" not in client.read("tenants")
+    assert "entry-7" in client.read("jobs?tenant=acme")

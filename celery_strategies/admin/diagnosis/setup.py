@@ -41,8 +41,11 @@ def check_settings(
 def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
     """Warn about workers whose settings differ from this app's."""
     expected = build_queue_options(kombu.Queue(queue.name), settings)
-    if settings.fair_share and queue.consumers and not queue.has_tenants:
+    is_excluded = queue.name in settings.fair_share_exclude
+    if settings.fair_share and queue.consumers and queue.has_tenants == is_excluded:
         message = f"the workers of {queue.name} do not use fair share, but this app enables it"
+        if is_excluded:
+            message = f"the workers of {queue.name} use fair share, but this app excludes the queue"
         yield Finding.warning("fair share", message, "restart them with the same settings")
     elif queue.consumers and _normalize_limits(expected) != _normalize_limits(queue.options):
         message = f"the workers of {queue.name} and this app have different strategies_limits"
@@ -66,7 +69,7 @@ def check_tenants(
     """Warn about waiting jobs that lack their tenant, or else if no job has ever had one."""
     queues = [queue for queue in snapshot.queues.values() if queue.has_tenants]
     has_any_tenant = any(map(_has_seen_tenants, queues))
-    # An ordered queue keeps one order only if its jobs have no tenants.
+    # The jobs of an ordered queue may lack tenants on purpose. The check `tenant order` says what to do instead.
     queues = [queue for queue in queues if not queue.options.single_active]
     if settings.has_resolver:
         hint = "check what the tenant function returns, and that producers import celery_strategies"

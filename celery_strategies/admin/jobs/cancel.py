@@ -172,7 +172,10 @@ class Cancellation(Operation):
             tenant=tenant, states=UNFINISHED_STATES
         ):
             return None
-        header = read_settings(self.app.conf)[0].tenant_header
+        settings = read_settings(self.app.conf)[0]
+        if set(settings.fair_share_exclude) & set(self.search.queues):
+            return None  # Their running jobs count for no tenant.
+        header = settings.tenant_header
         queues = [
             QueueSpec(name, get_own_priorities(self.app, self.store, name))
             for name in self.search.queues

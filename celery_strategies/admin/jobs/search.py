@@ -53,7 +53,7 @@ from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.deduplication.models import UniqueClaim
 from celery_strategies.deduplication.store import get_key
 from celery_strategies.partitions import PartitionStore
-from celery_strategies.settings import read_settings
+from celery_strategies.settings import Settings, read_settings
 from celery_strategies.utils import batched
 
 #: Subqueues whose lengths one pipeline reads.
@@ -459,9 +459,11 @@ class StoreSearch:
         return scheduled + sum(job_list.length for job_list in lists)
 
     def count_jobs_ahead(self, job: Job, own: JobList) -> int:
-        """Return how many of its tenant's queued jobs go before a job in a list."""
+        """Return how many of its tenant's queued jobs go before a job in a list. Without fair share, all count."""
         count = 0
         order = (own.priority, own.order_in_tenant)
+        is_excluded = job.queue in self._settings.fair_share_exclude
+        has_one_order = is_excluded or not self._get_tenant_header(job.queue)
         subqueues = queries.measure_subqueues(
             self.store, self._get_index(job.queue, {job.tenant, own.tenant})
         )
@@ -470,7 +472,7 @@ class StoreSearch:
             if not is_own and (job_list.priority, job_list.order_in_tenant) >= order:
                 continue
             length = job.stored.jobs_ahead if is_own else job_list.length
-            if job_list.is_subqueue or not self._get_tenant_header(job.queue):
+            if job_list.is_subqueue or has_one_order:
                 count += length
             else:  # The jobs of all tenants are mixed.
                 others = self.iter_lists(job.queue, [job_list._replace(length=length)])
@@ -550,8 +552,19 @@ class StoreSearch:
 
     @cached_property
     def _configured_header(self) -> str | None:
-        """The header that names tenants by the app's settings, which is the same for all queues."""
-        return build_queue_options(Queue(), read_settings(self.app.conf)[0]).tenant_header
+        """The header that names tenants by the app's settings, also in the queues that are excluded from fair share.
+
+        A Kombu consumer's settings are in no app. So a search for a tenant also asks the workers.
+        """
+        header = build_queue_options(Queue(), self._settings).tenant_header
+        if header or not self.selector.tenant:
+            return header
+        workers = get_workers(self.store, self.now)
+        return next((worker.tenant_header for worker in workers if worker.tenant_header), None)
+
+    @cached_property
+    def _settings(self) -> Settings:
+        return read_settings(self.app.conf)[0]
 
 
 def _may_repeat(task_ids: Iterable[str]) -> bool:

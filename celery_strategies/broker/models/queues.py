@@ -28,8 +28,9 @@ class Backlog(NamedTuple):
         queued: The jobs that wait for a slot, a limit, the end of a pause, or an earlier job of their sequence. A job
             with an ETA is one of them until a worker has set it aside.
         scheduled: The jobs that wait for their ETA or their retry, or are debounced.
-        unclassified: For a tenant, the new messages that were not looked at, and so may be anybody's. It is 0 unless
-            over 1,000 messages, or 1 MB of them, wait for a worker to classify them by tenant.
+        unclassified: For a tenant, the jobs that were not looked at, and so may be anybody's. It is 0 unless over 1,000
+            messages, or 1 MB of them, wait for a worker to classify them by tenant. In a queue that is excluded from
+            fair share, it also has the jobs that are scheduled or throttled.
     """
 
     queued: int

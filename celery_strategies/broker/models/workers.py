@@ -46,6 +46,8 @@ class WorkerInfo:
     stopping: bool = False
     #: Whether a job's priority counts before the strategy.
     priority_across_queues: bool = False
+    #: The header that names a job's tenant, if the worker has fair share. An excluded queue's options do not have it.
+    tenant_header: str = ""
     #: How many jobs the history of each of the worker's queues has, and the tasks whose arguments are left out of it.
     history_size: int = 0
     private_tasks: tuple[str, ...] = ()

@@ -25,7 +25,7 @@ def list_tenants() -> Response:
     snapshot = get_snapshot()
     name = request.args.get("queue") or None
     queues = snapshot.select_tenant_queues(name)
-    charts = Charts(snapshot, name, DEFAULT_CHART_PERIOD)
+    charts = Charts(snapshot, name, DEFAULT_CHART_PERIOD, only_fair_queues=True)
     rows = build_rows(queues, charts.whole, _get_full_backlogs())
     table = build_table(rows, columns.USAGE_COLUMNS)
     crowding = {finding.target["tenant"] for finding in _get_crowding()}

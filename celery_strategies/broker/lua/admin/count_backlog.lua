@@ -1,7 +1,7 @@
 -- Count the jobs that wait in some queues, or those of one tenant. The time does not depend on their number.
 -- ARGV: prefix, tenant (optional), the header that names a tenant if a queue's options do not, how many of each
 --   queue's new messages to read for their tenant, then for each queue: name, priorities of Kombu's lists (digits)
--- Returns: {queued jobs, scheduled jobs, messages in Kombu's lists that were not read and may be of any tenant, the
+-- Returns: {queued jobs, scheduled jobs, waiting jobs whose tenant was not read and may be any, the
 --   tenant's running jobs in all queues}
 -- Safe to repeat: it changes nothing.
 local budget = require('budget')
@@ -29,8 +29,8 @@ local function count_all(queue, priorities)
 end
 
 -- Add the tenant's messages in Kombu's lists of a queue to the counts.
-local function count_unclassified(queue, priorities)
-  local options = { tenant_header = (queues.get_options(queue) or {}).tenant_header or default_header }
+local function count_unclassified(queue, priorities, tenant_header)
+  local options = { tenant_header = tenant_header }
   local read = 0
   for priority in priorities:gmatch('%d') do
     local list = keys.kombu_list(queue, priority)
@@ -52,21 +52,37 @@ local function count_unclassified(queue, priorities)
   unread = unread - read
 end
 
--- Add the tenant's other waiting jobs in a queue to the counts.
-local function count_classified(queue)
+-- Return the number of jobs in a queue's subqueues of a tenant.
+local function count_in_subqueues(queue, name)
+  local count = 0
   for priority = 0, constants.LAST_PRIORITY do
-    queued = queued + subqueues.count_tenant(queue, priority, tenant)
+    count = count + subqueues.count_tenant(queue, priority, name)
   end
-  local prefix = ids.tenant_index(tenant, models.RecordState.SCHEDULED)
-  scheduled = scheduled + call('ZLEXCOUNT', keys.by_tenant(queue), '[' .. prefix, '(' .. prefix .. '\255')
+  return count
+end
+
+-- Return the number of a queue's scheduled jobs that `by_tenant` lists under a tenant.
+local function count_scheduled(queue, name)
+  local prefix = ids.tenant_index(name, models.RecordState.SCHEDULED)
+  return call('ZLEXCOUNT', keys.by_tenant(queue), '[' .. prefix, '(' .. prefix .. '\255')
+end
+
+-- Add the tenant's waiting jobs in a queue to the counts. A queue without tenants sets jobs aside unread.
+local function count_tenant(queue, priorities)
+  local tenant_header = (queues.get_options(queue) or {}).tenant_header
+  count_unclassified(queue, priorities, tenant_header or default_header)
+  queued = queued + count_in_subqueues(queue, tenant)
+  scheduled = scheduled + count_scheduled(queue, tenant)
+  if not tenant_header then
+    unread = unread + count_in_subqueues(queue, ids.NO_TENANT) + count_scheduled(queue, ids.ALL_TENANTS)
+  end
 end
 
 for i = 5, #ARGV, 2 do
   if tenant == '' then
     count_all(ARGV[i], ARGV[i + 1])
   else
-    count_unclassified(ARGV[i], ARGV[i + 1])
-    count_classified(ARGV[i])
+    count_tenant(ARGV[i], ARGV[i + 1])
   end
 end
 return { queued, scheduled, unread, tenant == '' and 0 or running.count(ids.overall_limit(tenant)) }

@@ -30,7 +30,7 @@ local function redact(job)
   hooks.notify('on_deleted', job)
   local envelope = messages.decode(jobs.get_message(job))
   envelope.properties[constants.EARLIER_RUNS_PROPERTY] = nil
-  finished.strip(job, envelope, { 'task' })
+  finished.strip(job, envelope, { 'task', job.tenant_header })
   failure.reason = 'kept without its arguments, because of keep_failed=False'
   failure.traceback = nil
   failure.redacted = true
@@ -118,7 +118,9 @@ function failed_jobs.add(reservation, job, failure, stats_entry)
   hooks.notify('on_ended', reservation, true)
   failure.stops = subqueues.stops_at_failure(reservation) or nil
   job.failure = failure
-  job.worker = workers.get_info(worker_id).name or worker_id
+  local info = workers.get_info(worker_id)
+  job.worker = info.name or worker_id
+  job.tenant_header = job.tenant_unread and info.tenant_header ~= '' and info.tenant_header or nil
   job.size = #message + #(job.properties or '') + #failure.reason + #(failure.traceback or '')
   job.size = job.size + (job.runs and #cjson.encode(job.runs) or 0)
   runs.set_run_time(job, stats_entry)

@@ -5,7 +5,7 @@
 --   max_jobs        for each queue
 --   private_tasks   those whose arguments are left out
 --   worker          the name of the worker, if these are a worker's settings
---   tenant_header   for a queue that has no options yet, if these are a command's settings
+--   tenant_header   for a queue that is excluded from fair share, or has no options yet
 local finished = require('finished')
 local jobs = require('jobs')
 local messages = require('messages')
@@ -56,9 +56,10 @@ local function add(job, state, settings, ended_at_ms)
     names[#names + 1] = 'kwargsrepr'
     names[#names + 1] = 'shadow' -- A task may build it from the arguments.
   end
-  if state ~= models.RecordState.SUCCEEDED and (job.tenant_unread or not job.subqueue) then
+  if job.tenant_unread or not job.subqueue then
     job.tenant_unread = true
-    names[#names + 1] = (queues.get_options(queue) or {}).tenant_header or settings.tenant_header
+    local options = state ~= models.RecordState.SUCCEEDED and queues.get_options(queue) or {}
+    names[#names + 1] = options.tenant_header or settings.tenant_header
   end
   job.size = finished.strip(job, envelope, names)
   job.kind = 'history'

@@ -29,12 +29,20 @@ function superseded.unwatch(job)
   call('ZREM', keys.failed_ids, get_prefix(job) .. job.ref)
 end
 
--- Return a job's task, and the time of its first publication if that is known. A retry makes no job newer.
+-- Return a job's task, the time of its first publication if that is known, and its envelope. A retry makes no job
+-- newer.
 local function describe(job)
   local message = jobs.get_message(job)
   local envelope = messages.decode(message)
   budget.spend(message)
-  return messages.read_task(envelope), messages.read_first_sent_at(envelope)
+  return messages.read_task(envelope), messages.read_first_sent_at(envelope), envelope
+end
+
+-- Return whether two envelopes name the same tenant in a header, or true if there is no such header. A queue that is
+-- excluded from fair share lists all failed jobs under one prefix.
+local function have_same_tenant(envelope, other, tenant_header)
+  local options = { tenant_header = tenant_header }
+  return not tenant_header or messages.read_headers(envelope, options) == messages.read_headers(other, options)
 end
 
 -- Mark the earlier jobs that have the same id, task and tenant as a reserved job that has succeeded.
@@ -45,19 +53,19 @@ function superseded.mark_earlier(reservation)
   if reservation.job:find('\0', 1, true) then
     table.insert(members, first) -- The job that had the id when this one arrived may still run, and fail later.
   end
-  local task, sent_at
+  local task, sent_at, envelope
   for _, member in ipairs(members) do
     local job = budget.has_remaining() and jobs.get(member:sub(#prefix + 1))
     if job and get_prefix(job) == prefix then
       if not task then
-        task, sent_at = describe({ ref = reservation.job })
+        task, sent_at, envelope = describe({ ref = reservation.job })
       end
-      local other_task, other_sent_at = describe(job)
+      local other_task, other_sent_at, other_envelope = describe(job)
       local is_earlier = job.failure ~= nil
       if sent_at and other_sent_at and sent_at ~= other_sent_at then
         is_earlier = other_sent_at < sent_at
       end
-      if is_earlier and other_task == task then
+      if is_earlier and other_task == task and have_same_tenant(envelope, other_envelope, job.tenant_header) then
         job.superseded = true
         jobs.save(job)
         superseded.unwatch(job)

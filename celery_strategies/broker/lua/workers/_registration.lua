@@ -197,6 +197,7 @@ function registration.register(worker_id, request)
   local info = cjson.decode(request.encoded_info)
   -- A short copy for _history.lua, which needs it for every job.
   local history = { max_jobs = info.history_size, private_tasks = info.private_tasks, worker = info.name }
+  history.tenant_header = info.tenant_header ~= '' and info.tenant_header or nil
   local encoded_history = history.max_jobs > 0 and cjson.encode(history) or ''
   call('HSET', keys.worker(worker_id), 'info', request.encoded_info, 'history', encoded_history)
   call('HSET', keys.worker(worker_id), 'layout', constants.LAYOUT_VERSION, 'candidate', info.is_candidate and 1 or 0)
