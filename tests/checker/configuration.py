@@ -7,9 +7,12 @@ import random
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import Any, Literal, NamedTuple, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, get_args
 
 from tests.support import signing
+
+if TYPE_CHECKING:
+    from tests.checker.events import Job
 
 Acks: TypeAlias = Literal["early", "late", "late_reject"]
 #: A short fault lasts less than the outage that a worker must survive, and a long one more than the lease.
@@ -115,6 +118,10 @@ class Configuration:
     lost_job_grace: float = 0
     priorities: bool = False
     priority_across_queues: bool = False
+    #: Give ``JOBS`` a rank, so that it goes before ``LEDGER``.
+    ranked: bool = False
+    #: Exclude ``LEDGER`` from fair share.
+    excluded: bool = False
     single_active: bool = False
     standby: bool = False
     key_prefix: bool = False
@@ -168,6 +175,10 @@ class Configuration:
         """Whether the result backend is on the broker's server."""
         return "redis_full:results" in self.faults
 
+    def get_scheduled_tenant(self, job: Job) -> str | None:
+        """Return the tenant by which a job is ordered, limited and counted. An excluded queue ignores tenants."""
+        return None if self.excluded and job.queue == LEDGER else job.tenant
+
     def get_ack_modes(self) -> tuple[Acks, ...]:
         """Return the ack modes of the app's tasks. Two faults need a job with a certain mode."""
         is_mixed = self.acks == "mixed" or {"poison", "silent:outlasted"} & set(self.faults)
@@ -211,9 +222,9 @@ DIMENSIONS: dict[str, tuple[Any, ...]] = {
 
 
 def is_allowed(choices: dict[str, Any]) -> bool:
-    """Return whether some choices can be combined: a tenant limit requires fair share."""
+    """Return whether some choices can be combined: a tenant limit and an excluded queue require fair share."""
     limit, has_tenants = choices.get("limit"), choices.get("sharing", "jobs") in ("jobs", "time")
-    return has_tenants or not limit or limit.scope != "tenant"
+    return has_tenants or not (choices.get("excluded") or (limit and limit.scope == "tenant"))
 
 
 def can_combine(faults: Iterable[str]) -> bool:
@@ -304,6 +315,7 @@ def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
         "worker_prefetch_multiplier": 1,
         "strategies_pool": worker.pool,
         "strategies_strategy": strategies[strategies.index(config.strategy) - deployed],
+        "strategies_ranks": {JOBS: 1} if config.ranked else None,
         "strategies_lease": worker.lease,
         "strategies_consumer_priority": -1 if worker.standby else 0,
         "strategies_priority_levels": 3 if config.priorities else None,
@@ -326,6 +338,7 @@ def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
         settings["strategies_group_mode"] = "fifo"
     elif config.sharing:
         settings.update(strategies_fair_share=True, strategies_fair_share_by=config.sharing)
+        settings["strategies_fair_share_exclude"] = [LEDGER] if config.excluded else None
         settings["strategies_max_backlog"] = None if config.seed % 2 else MAX_BACKLOG
     if config.limit and not (config.limit.is_on_task or config.limit.is_header):
         rule = config.limit.get_rule(deployed=deployed)

@@ -214,6 +214,22 @@ def test_a_sequence_keeps_its_order(choices, difference):
     expect(history.run("b", 0, 1).run("a", 1, 2), "G4 order", unless=difference)
 
 
+@pytest.mark.parametrize("excluded", [False, True])
+def test_an_excluded_queue_has_one_order_for_all_tenants(excluded):
+    history = Builder(sharing="jobs", single_active=True, excluded=excluded)
+    history.publish("a", queue=LEDGER, tenant="t").publish("b", queue=LEDGER, tenant="u")
+    expect(history.run("b", 0, 1).run("a", 1, 2), "G4 order", unless=not excluded)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "ranked"), [("least_busy", True), ("least_busy", False), ("round_robin", True)]
+)
+def test_no_queue_overtakes_a_ranked_one(strategy, ranked):
+    history = Builder(strategy=strategy, ranked=ranked).publish("a", countdown=1).run("a", 2.4, 3)
+    history.run_many(6, 1.6, 0.01, queue=LEDGER)
+    expect(history, "rank", unless=(strategy, ranked) != ("least_busy", True))
+
+
 def test_a_retry_keeps_its_position():
     history = Builder(sharing="groups").publish("a", tenant="t", retries=1).publish("b", tenant="t")
     assert history.run("a", 0, 1).run("b", 1, 2).run("a", 2, 3, attempt=1).check() == {"G4 order"}

@@ -138,6 +138,8 @@ class Workload:
         self.wait(lambda: quick <= self.ended and backlog & self.ended, 2)
         for _ in range(8):
             self.publish(self.draw_job(**rng.choice(others)))
+        for _ in range(8 if config.ranked else 0):  # These must wait for the backlog.
+            self.publish(self.draw_job(**{**common, "queue": LEDGER}, duration=0))
         # If tenants only took turns, each of these short jobs would wait for a long one.
         for _ in range(16 if config.sharing in ("jobs", "time") else 0):
             self.publish(self.draw_job(**others[0], duration=0))
@@ -147,8 +149,10 @@ class Workload:
     def publish_sequence(self, acks: Acks) -> None:
         """Publish a burst of jobs that must keep their order, if the configuration has such jobs."""
         if self.config.single_active or self.config.sharing == "groups":
-            tenant = "a" if self.config.sharing else None
-            for _ in range(8):
+            for number in range(8):
+                tenant = "a" if self.config.sharing else None
+                if self.config.excluded and number > 5:  # With fair share, these would overtake.
+                    tenant = "b"
                 job = self.draw_job(queue=LEDGER, tenant=tenant, priority=0, acks=acks)
                 self.publish(self.add_steps(job, 0.5))
 

@@ -16,7 +16,7 @@ from tests.checker.checks.scheduling import (
     get_limit_key,
     group_runs,
 )
-from tests.checker.configuration import JOBS, WEIGHTS
+from tests.checker.configuration import JOBS, LEDGER, WEIGHTS
 from tests.checker.events import Job
 from tests.checker.history import HANDOVER, History, Run, Violation, get_span
 from tests.checker.spans import Span, advance, measure
@@ -39,6 +39,8 @@ def check_fairness(history: History) -> Iterator[Violation]:
     )
     for run, span in find_queued_spans(history):
         job, key = run.job, get_limit_key(history, run.job)
+        if config.excluded and job.queue == LEDGER:
+            continue
         # A tenant is charged for the time that its jobs spend in a fault, which the history does not show.
         if (config.sharing == "time" and span.end > first_fault) or key not in (None, "task", JOBS):
             continue
@@ -185,6 +187,8 @@ def check_loads(history: History) -> Iterator[Violation]:
     governed, limit = find_governed_runs(history), history.config.limit
     for run, span in find_queued_spans(history):
         job = run.job
+        if history.config.excluded and job.queue == LEDGER:
+            continue
         if limit and limit.scope != "queue" and get_limit_key(history, job) is not None:
             continue
         peers = [each for each in governed if each.job.queue == job.queue and not each.losses]

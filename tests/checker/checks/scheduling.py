@@ -53,7 +53,7 @@ def get_limit_key(history: History, job: Job) -> Hashable:
         "task": "task",
         "key": (job.tenant,),
         "worker": job.acks,  # Each ack mode is a task of its own.
-        "tenant": job.tenant,
+        "tenant": history.config.get_scheduled_tenant(job),
         "queue": JOBS if job.queue == JOBS else None,
     }[limit.scope]
 
@@ -81,6 +81,7 @@ def check_order(history: History) -> Iterator[Violation]:
     """The jobs of a group or a single-active queue run one at a time, and each sequence in the order of publishing."""
     position = {job_id: index for index, job_id in enumerate(history.jobs)}
     passed = _find_passed_jobs(history)
+    get_tenant = history.config.get_scheduled_tenant
     for runs in group_runs(
         find_governed_runs(history), lambda run: history.get_exclusion_key(run.job)
     ).values():
@@ -90,8 +91,8 @@ def check_order(history: History) -> Iterator[Violation]:
                 yield Violation("G4 overlap", "{} and {} ran at once".format(*ids), ids)
             elif (
                 position[second.job.id] < position[first.job.id]
-                and (first.job.tenant, first.job.priority)
-                == (second.job.tenant, second.job.priority)
+                and (get_tenant(first.job), first.job.priority)
+                == (get_tenant(second.job), second.job.priority)
                 # A job with an ETA, and the body of a chord, join their sequence at an unknown time.
                 and not (
                     (second.job.countdown or second.job.members)
@@ -217,7 +218,7 @@ def check_pauses(history: History) -> Iterator[Violation]:
     """A job that is published during a pause does not start before the pause ends."""
     for pause, run in itertools.product(history.select("pause"), history.runs):
         is_paused = run.job.queue == JOBS and pause.text in ("", run.job.tenant)
-        is_paused |= pause.text == f"{run.job.tenant} everywhere"
+        is_paused |= pause.text == f"{history.config.get_scheduled_tenant(run.job)} everywhere"
         is_paused |= pause.text == "task" and run.job.task == "pausable"
         if is_paused and all(
             map(get_span(pause).contains, (history.published[run.job.id].start, run.start))
@@ -293,6 +294,7 @@ def find_queued_spans(history: History) -> Iterator[Wait]:
 def check_precedence(history: History) -> Iterator[Violation]:
     """A queued, due or requeued job goes before lower priorities, and before the later jobs of its tenant."""
     limit = history.config.limit
+    get_tenant = history.config.get_scheduled_tenant
     # A queue's limit holds back all of its jobs, while those of other queues go on.
     across_queues = history.config.priority_across_queues and not (limit and limit.scope == "queue")
     for run, span in find_queued_spans(history):
@@ -307,8 +309,8 @@ def check_precedence(history: History) -> Iterator[Violation]:
             and (
                 other.job.priority > job.priority
                 or (
-                    (other.job.queue, other.job.tenant, other.job.priority, other.job.task)
-                    == (job.queue, job.tenant, job.priority, "plain")
+                    (other.job.queue, get_tenant(other.job), other.job.priority, other.job.task)
+                    == (job.queue, get_tenant(job), job.priority, "plain")
                     and history.published[other.job.id].start > history.published[job.id].end
                     and not (other.job.countdown or other.attempt or other.job.operation)
                 )
@@ -320,6 +322,29 @@ def check_precedence(history: History) -> Iterator[Violation]:
                 f"{len(overtakers)} jobs overtook {job.id}",
                 (job.id, overtakers[-1]),
             )
+
+
+def check_ranks(history: History) -> Iterator[Violation]:
+    """Under ``priority`` and ``least_busy``, a queued job of the ranked queue goes before the other queue's jobs."""
+    config = history.config
+    if not config.ranked or config.strategy not in ("priority", "least_busy"):
+        return
+    # A deploy changes the strategy.
+    deployed_at = min((each.start for each in history.find_faults("deploy")), default=math.inf)
+    for run, span in find_queued_spans(history):
+        job = run.job
+        if job.queue != JOBS or span.end > deployed_at or get_limit_key(history, job) is not None:
+            continue
+        overtakers = [
+            other.job.id
+            for other in history.runs
+            if span.contains(other.start)
+            and other.job.queue == LEDGER
+            and not (config.priority_across_queues and other.job.priority < job.priority)
+        ]
+        if len(overtakers) > history.count_slots(span.start):
+            message = f"{len(overtakers)} jobs of a later rank overtook {job.id}"
+            yield Violation("rank", message, (job.id, overtakers[-1]))
 
 
 def check_progress(history: History) -> Iterator[Violation]:

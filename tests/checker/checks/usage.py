@@ -29,8 +29,9 @@ def check_usage(history: History) -> Iterator[Violation]:
     )
     unseen += sum(job.behavior in ("terminate", "overrun") for job in history.jobs.values())
     # The queues are added up, because an operator may have moved a job.
-    for tenant in {each["tenant"] for each in counted} | {run.job.tenant for run in history.runs}:
-        runs = [run for run in history.runs if run.job.tenant == tenant]
+    tenants = {run: history.config.get_scheduled_tenant(run.job) for run in history.runs}
+    for tenant in {each["tenant"] for each in counted} | set(tenants.values()):
+        runs = [run for run in history.runs if tenants[run] == tenant]
         safe = [run for run in runs if not _may_be_uncounted(history, run)]
         own = [each for each in counted if each["tenant"] == tenant]
         starts, seconds = (sum(each[name] for each in own) for name in ("starts", "slot_seconds"))
