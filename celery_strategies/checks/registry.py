@@ -1,8 +1,9 @@
 """The one list of system checks. A check is a function that yields findings, and its scope says what it is given.
 
-``doctor`` runs all scopes, and the dashboard all but the last. A starting worker runs the first three, because the
-others need a snapshot of all queues. ``status`` runs ``server``, ``jobs`` and ``workers``.
+A starting worker runs the first four scopes, because the others need a snapshot of all queues. ``doctor`` runs all but
+the first, and the dashboard also leaves out the last. ``status`` runs ``server``, ``jobs`` and ``workers``.
 
+- ``queues``: the app, its settings, the queues of a starting worker, and its ``--strategy``
 - ``app``: the app, its settings, and a worker's options
 - ``server``: the store of one server
 - ``stock``: the names of the queues to check, and a function that polls the stock workers
@@ -20,7 +21,7 @@ from typing import Literal, TypeVar
 
 from celery_strategies.settings import CheckName, Settings
 
-Scope = Literal["app", "server", "stock", "jobs", "workers", "fleet", "probe"]
+Scope = Literal["queues", "app", "server", "stock", "jobs", "workers", "fleet", "probe"]
 #: The last two cannot be silenced: workers would not start, and the other checks may not have run.
 Kind = CheckName | Literal["broker", "settings"]
 Check = Callable[..., Iterable["Finding"]]
@@ -42,11 +43,14 @@ ADVICE: frozenset[Kind] = frozenset(
         "order",
         "persistence",
         "polling",
+        "producers",
         "queue expiry",
+        "queue order",
         "server",
         "setup",
         "signals",
         "tasks",
+        "tenant order",
         "versions",
     )
 )

@@ -1,4 +1,4 @@
-"""Warn about jobs whose priority, tenant or group has no effect, because of a mistake in a call or in the settings.
+"""Warn about jobs whose priority, tenant, group or backlog limit has no effect, because of a mistake in the app.
 
 Each mistake is logged once for each worker. The checks read only the message, and never change what happens to a job.
 """
@@ -26,7 +26,7 @@ logger = get_logger(__name__)
 
 LOAD_THE_PACKAGE = (
     "Call celery_strategies.setup() where the app is created, or put `import celery_strategies` in your "
-    "celeryconfig: producers do not load CELERY_IMPORTS"
+    "celeryconfig, with `# noqa: F401` for linters: producers do not load CELERY_IMPORTS"
 )
 EITHER_TENANTS_OR_GROUPS = (
     "Groups and fair share exclude each other. "
@@ -38,6 +38,7 @@ class Mistake(IntFlag):
     """The bits of ``WorkerState.logged_mistakes``."""
 
     PACKAGE_NOT_LOADED = auto()
+    BACKLOG_LIMIT_SKIPPED = auto()
     PRIORITY_BEYOND_LEVELS = auto()
     PRIORITY_WITHOUT_LEVELS = auto()
     FAIR_SHARE_OFF = auto()
@@ -61,7 +62,7 @@ class MessageChecker:
         #: The settings that hints name, as the app would spell them.
         self._keys = {
             name: spell_key(app.conf, name)
-            for name in ("fair_share", "group_mode", "priority_levels")
+            for name in ("fair_share", "group_mode", "max_backlog", "priority_levels")
         }
         #: The number of priority levels of each queue.
         self._levels: dict[str, int | None] = {}
@@ -72,6 +73,8 @@ class MessageChecker:
         """Check a message of a queue. *fields* has the name and the id of its task."""
         if self._settings.has_tenant_header:
             self._check_tenant(message, fields)
+        if SENT_AT_PROPERTY not in message.properties and self._settings.get_max_backlog(queue):
+            self._check_backlog_limit(message.headers, fields)
         self._check_unused_headers(message.headers, fields)
         self._check_priority(queue, message.properties, fields)
 
@@ -100,6 +103,14 @@ class MessageChecker:
         if weight is not None and not settings.group_mode and not _is_usable_weight(weight):
             problem = f"has the {settings.fair_weight_header} {truncate_line(repr(weight))}, which is ignored"
             self._warn(Mistake.UNUSABLE_WEIGHT, check, fields, problem, "Use a positive number")
+
+    def _check_backlog_limit(self, headers: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
+        """Check a job whose producer has not loaded the package, in a queue with a backlog limit."""
+        if headers.get(self._settings.fair_key_header) is not None:
+            problem = f"was not checked against {self._keys['max_backlog']}, because {_describe_producer(fields)}"
+            self._warn(
+                Mistake.BACKLOG_LIMIT_SKIPPED, "producers", fields, problem, LOAD_THE_PACKAGE
+            )
 
     def _check_unused_headers(self, headers: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
         """Check for a tenant in an app without fair share, and for a group in an app without groups."""

@@ -66,19 +66,20 @@ def install_pool(worker: WorkController, settings: Settings) -> None:
     if (path := worker.options.get("strategies_health_socket")) is not None:
         health_fd = open_health_socket(node_format(path, worker.hostname))
     consumer_class = symbol_by_name(worker.consumer_cls)
+    strategy_option = worker.options.get("strategies_strategy")
     worker.pool_cls = _subclass(
         _import_pool(settings),
         settings=settings,
         consumer_class=consumer_class,
         placement=placement,
         health_fd=health_fd,
-        strategy_option=worker.options.get("strategies_strategy"),
+        strategy_option=strategy_option,
     )
     worker.Blueprint = _add_steps(worker.Blueprint, RedisLockStep, RevokeListenerStep)
     options = {"worker_prefetch_multiplier": worker.prefetch_multiplier}
-    checks_step = _subclass(
-        ChecksStep, app_findings=checks.run("app", worker.app, settings, options)
-    )
+    findings = checks.run("app", worker.app, settings, options)
+    findings += checks.run("queues", worker.app, settings, queues, strategy_option)
+    checks_step = _subclass(ChecksStep, app_findings=findings)
     extend_banner(
         worker,
         f"strategy:   {get_strategy_name(settings.strategy)}",

@@ -44,7 +44,7 @@ def run_jobs(make_worker, caplog):
 def doctor(command):
     return lambda: [
         f"{finding['message']}: {finding['hint']}"
-        for finding in json.loads(command("doctor --json"))
+        for finding in json.JSONDecoder().raw_decode(command("doctor --json"))[0]
     ]
 
 
@@ -223,6 +223,7 @@ def test_doctor_accepts_a_queue_that_is_meant_to_have_no_tenants(
     make_worker, send, doctor, clock, queue, settings, is_reported
 ):
     ordered = {"strategies_single_active_consumer": ["ledger"], "strategies_strategy": "priority"}
+    ordered["strategies_silenced_checks"] = ["tenant order"]
     worker = make_worker("jobs,alerts,ledger", **settings, **ordered)
     send("a", tenant="acme")
     worker.run_for(clock, 10)
@@ -250,6 +251,41 @@ def test_a_setting_without_its_prefix_is_named(config, namespace, suggestion):
         f"{next(iter(config))} is not a setting, and has no effect: did you mean {suggestion}?"
     )
     assert check_app(app) == ([expected] if suggestion else [])
+
+
+@pytest.mark.parametrize(
+    ("settings", "options", "is_named"),
+    [
+        ({}, {}, True),
+        ({"strategies_silenced_checks": ["backlog limit", "fair share", "priorities"]}, {}, True),
+        ({"strategies_silenced_checks": ["producers"]}, {}, False),
+        ({"strategies_max_backlog": {"other": 100}}, {}, False),
+        ({"strategies_fair_share_exclude": ["jobs"]}, {}, False),
+        ({}, {"headers": {}}, False),
+    ],
+    ids=["named", "others silenced", "silenced", "other queue", "excluded", "no tenant"],
+)
+def test_a_producer_that_skips_the_backlog_limit_is_named(
+    stock_producer, run_jobs, settings, options, is_named
+):
+    settings = {**FAIR, "strategies_max_backlog": 100, **settings}
+    warnings = run_jobs(stock_producer, settings, {"headers": {"fair_key": "acme"}, **options})
+    assert len(warnings) == is_named
+    for warning in warnings:
+        assert "was not checked against strategies_max_backlog, because its producer" in warning
+        assert "`import celery_strategies` in your celeryconfig" in warning
+
+
+def test_a_producer_that_checks_the_backlog_limit_is_not_named(app, run_jobs):
+    app.conf.update(FAIR, strategies_max_backlog=100)
+    assert run_jobs(app, {}, {"headers": {"fair_key": "acme"}}) == []
+
+
+def test_a_misspelt_excluded_queue_is_named(app):
+    app.conf.update(FAIR, strategies_fair_share_exclude=["legder"], task_routes={"work": "ledger"})
+    [finding] = check_app(app)
+    assert finding.startswith("strategies_fair_share_exclude names the queue legder")
+    assert finding.endswith("did you mean ledger?")
 
 
 def test_a_celeryconfig_that_the_app_has_not_loaded_is_named(app, tmp_path, monkeypatch):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 
 import pytest
 from kombu import Queue
@@ -61,8 +62,10 @@ def test_a_worker_with_several_queues_logs_its_order(app, make_worker, caplog, s
 def get_hints(command):
     def get() -> list[str]:
         findings = json.loads(command("doctor --json"))
-        hints = [each["hint"] for each in findings if each["check"] == "order"]
-        return [hint.removeprefix("for the stock order, set ").split(". ")[0] for hint in hints]
+        hints = [each["hint"] for each in findings if each["check"] in ("order", "queue order")]
+        return [
+            re.split("(?:stock order|stock Celery), set ", hint)[1].split(". ")[0] for hint in hints
+        ]
 
     return get
 

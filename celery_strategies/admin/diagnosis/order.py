@@ -1,4 +1,4 @@
-"""Tell an app with several queues that its jobs run in another order than on stock Celery, and how to keep that.
+"""Tell an app that its jobs run in another order than on stock Celery, and how to keep that.
 
 A stock worker takes the most urgent job of all its queues. Among equals, it follows Kombu's ``queue_order_strategy``.
 """
@@ -6,13 +6,17 @@ A stock worker takes the most urgent job of all its queues. Among equals, it fol
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
+from itertools import filterfalse, islice
 
 from celery import Celery
+from kombu import Queue
 
 from celery_strategies import features
 from celery_strategies.admin.snapshot import Snapshot
-from celery_strategies.broker.models import is_broadcast_queue
+from celery_strategies.broker.models import WorkerInfo, is_broadcast_queue
 from celery_strategies.broker.queues import is_broadcast
+from celery_strategies.checks.order import check_queue_order, check_tenant_order
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.checks.setup import get_named_queues
 from celery_strategies.settings import Settings
@@ -23,32 +27,24 @@ from celery_strategies.settings.loader import find_configured
 def check_order(
     app: Celery, settings: Settings, _: object, snapshot: Snapshot
 ) -> Iterator[Finding]:
-    """Report each difference in the order that the app has not chosen by a setting, with the stock order's setting."""
-    queues = _find_competing_queues(app, snapshot)
-    if len(queues) < 2:
-        return
-    configured = find_configured(app.conf)
-    stock_order = (app.conf.broker_transport_options or {}).get("queue_order_strategy")
-    has_chosen = (
-        configured & {"strategy", "ranks"}
-        or features.get_queue_ranks(app)
-        or any(worker.strategy != settings.strategy for worker in snapshot.workers)
+    """Report each difference in the order that the app has not chosen by a setting, with its cure."""
+    workers = _list_workers(app, settings, snapshot)
+    findings = (
+        finding
+        for worker in workers
+        if worker.strategy == Settings.strategy
+        for finding in check_queue_order(app, worker.queues, worker.ranks)
     )
-    if not has_chosen and stock_order != "priority":
-        if stock_order == "sorted":
-            ranks = {name: rank for rank, name in enumerate(sorted(queues), 1)}
-            way = "by name"
-            setting = f"strategies_ranks = {ranks}"
-        else:
-            way = "in turn"
-            setting = 'strategies_strategy = "round_robin"'
-        yield Finding.warning(
-            "order",
-            f"a worker with several queues empties the first before the next, where a stock worker takes them {way}",
-            f'for the stock order, set {setting}. To keep this one, set strategies_strategy = "priority". '
-            'With "least_busy", the queues share the slots and none starves',
-        )
-    if "priority_across_queues" not in configured and _uses_priorities(app, snapshot):
+    yield from islice(findings, 1)  # They all have the same cure.
+    names = dict.fromkeys(name for worker in workers for name in worker.queues)
+    names |= dict.fromkeys(settings.single_active_consumer)
+    queues = (app.amqp.queues.get(name) or Queue(name) for name in names)
+    yield from check_tenant_order(app, settings, queues)
+    if (
+        any(len(worker.queues) > 1 for worker in workers)
+        and "priority_across_queues" not in find_configured(app.conf)
+        and _uses_priorities(app, snapshot)
+    ):
         yield Finding.warning(
             "order",
             "a job's priority counts only within its queue, where a stock worker takes the most urgent job of any",
@@ -56,17 +52,21 @@ def check_order(
         )
 
 
-def _find_competing_queues(app: Celery, snapshot: Snapshot) -> set[str]:
-    """Return the queues that share a worker. Before any worker has started, return all that the app names."""
+def _list_workers(app: Celery, settings: Settings, snapshot: Snapshot) -> list[WorkerInfo]:
+    """Return the workers without their broadcast queues. Before any has started, assume one for all of the app's."""
     if snapshot.workers:
-        lists = [
-            [name for name in worker.queues if not is_broadcast_queue(name)]
+        return [
+            replace(worker, queues=tuple(filterfalse(is_broadcast_queue, worker.queues)))
             for worker in snapshot.workers
         ]
-        return {name for names in lists if len(names) > 1 for name in names}
     declared = app.amqp.queues
-    names = get_named_queues(app)
-    return {name for name in names if name not in declared or not is_broadcast(declared[name])}
+    names = [
+        name
+        for name in dict.fromkeys([*declared, *sorted(get_named_queues(app))])
+        if name not in declared or not is_broadcast(declared[name])
+    ]
+    ranked = replace(settings, ranks={**features.get_queue_ranks(app), **settings.ranks})
+    return [WorkerInfo("", queues=tuple(ranked.sort_by_rank(names)), ranks=ranked.ranks)]
 
 
 def _uses_priorities(app: Celery, snapshot: Snapshot) -> bool:
