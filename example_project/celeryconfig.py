@@ -21,7 +21,7 @@ CELERY_ROUTES = {
 # How a worker picks the next queue: priority, round_robin, max_len, min_len or least_busy. `--strategy` overrides it.
 CELERY_STRATEGIES_STRATEGY = "priority"
 
-# The lowest rank goes first. Queues without a rank go last.
+# The lowest rank goes first. Queues without a rank go last. In your app, rank only queues that can't flood.
 CELERY_STRATEGIES_RANKS = {"alerts": 1, "reports": 2}
 
 # Reports have the priorities 0 (most urgent), 1 (the default) and 2.
@@ -32,6 +32,9 @@ CELERY_STRATEGIES_FAIR_SHARE = get_tenant
 
 # One worker at a time consumes the ledger, in order. The others stand by.
 CELERY_STRATEGIES_SINGLE_ACTIVE_CONSUMER = ["ledger"]
+
+# The ledger has one order for all customers. With fair share, each customer would have an order of its own.
+CELERY_STRATEGIES_FAIR_SHARE_EXCLUDE = ["ledger"]
 
 # On a Redis Cluster, the exports are spread over three partitions. The other queues stay in the default partition.
 if "CLUSTER_URL" in os.environ:
