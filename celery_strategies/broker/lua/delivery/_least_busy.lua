@@ -60,8 +60,8 @@ function least_busy.discount(count, queue, priorities, reservation, min_gap_ms)
   return count
 end
 
--- Add to `counts` how busy each of the queues of one rank is, given in the order of their turns. A queue's demand counts
--- only if a less busy queue has had a turn since its own, or if it had borrowed this slot.
+-- Add to `counts` how busy each of the queues of one rank is, given in the order of their turns. A queue's demand
+-- counts only if a less busy queue has had a turn since its own, or if it had borrowed this slot.
 local function count_within_rank(fetch, turns, counts)
   local lowest = math.huge
   local previous = fetch.previous
