@@ -17,12 +17,19 @@ import click
 from celery import Celery, concurrency
 from celery.bin.worker import WORKERS_POOL
 
-from celery_strategies_plugins.configuration import PACKAGE, POOL_ALIAS, configures_package
+from celery_strategies_plugins.configuration import (
+    PACKAGE,
+    POOL_ALIAS,
+    configures_package,
+    is_django_app,
+)
 
 
 def _import_if_configured(sender: Celery, **_: object) -> None:
-    """Import the package if an app configures it."""
-    if PACKAGE not in sys.modules and configures_package(sender.conf):
+    """Import the package if an app configures it, or its Django project has installed it."""
+    if PACKAGE not in sys.modules and (
+        configures_package(sender.conf) or is_django_app(sender.conf)
+    ):
         import_module(PACKAGE)
 
 

@@ -49,7 +49,15 @@ SETTINGS = {
 }
 SCHEMES = {"valkey", "valkeys", "redis-cluster", "rediss-cluster", "valkey-cluster"}
 URL_SETTINGS = ("broker_read_url", "broker_write_url", "broker_transport", "result_backend")
-MODULE_SETTINGS = ("imports", "include", "INSTALLED_APPS")
+MODULE_SETTINGS = ("imports", "include")
+
+
+def is_django_app(conf: Any) -> bool:
+    """Return whether a loaded configuration is that of a Django project with the package in ``INSTALLED_APPS``.
+
+    That says nothing about this Celery app, since a project may have several.
+    """
+    return PACKAGE in (conf.get("INSTALLED_APPS") or ())
 
 
 def configures_package(conf: Any) -> bool:

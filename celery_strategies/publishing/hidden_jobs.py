@@ -17,6 +17,7 @@ from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.connect import validate_layout
 from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.keys import DEFAULT_NAMES
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.queries import count_due, has_own_keys
@@ -141,8 +142,12 @@ def get_known_queues(app: Celery) -> list[QueueSpec]:
 def _locate(channel: Any, queue: str) -> tuple[list[OperatorStore], tuple[int, ...]]:
     """Return the stores of a queue's partitions, and the priorities whose lists belong to it."""
     stores = _borrow_stores(channel, queue)
-    used = get_used_priorities(current_app, queue, channel.priority_steps)
-    return stores, stores[0].keys.get_own_priorities(sorted({*used, *channel.priority_steps}))
+    keys = stores[0].keys
+    used = set(channel.priority_steps)
+    # Only a custom separator needs the app's levels. The current app may be another one, whose settings must stay lazy.
+    if keys.names.sep != DEFAULT_NAMES.sep and current_app.configured:  # type: ignore[attr-defined]
+        used.update(get_used_priorities(current_app, queue, channel.priority_steps))
+    return stores, keys.get_own_priorities(sorted(used))
 
 
 def _borrow_stores(channel: Any, queue: str | None = None) -> list[OperatorStore]:

@@ -38,8 +38,8 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from enum import Enum
 from functools import cache, cached_property, wraps
@@ -202,7 +202,7 @@ WORKER_OPTIONS: dict[str, dict[str, Any]] = {
 
 #: The occasions whose patches this process has for good.
 applied: set[When] = set()
-_is_declaring = ContextVar("is_declaring", default=False)
+_keeps_kombus_count = ContextVar("keeps_kombus_count", default=False)
 
 
 def apply(when: When, *arguments: object) -> ExitStack:
@@ -331,7 +331,17 @@ def _wrap_queue_delete(queue_delete: Callable[..., None]) -> Callable[..., None]
 
 def counts_backlog() -> bool:
     """Return whether a call of ``queue_declare`` from here counts the whole backlog."""
-    return not _is_declaring.get()
+    return not _keeps_kombus_count.get()
+
+
+@contextmanager
+def _keep_kombus_count() -> Iterator[None]:
+    """Leave the counts inside a block to Kombu."""
+    token = _keeps_kombus_count.set(True)
+    try:
+        yield
+    finally:
+        _keeps_kombus_count.reset(token)
 
 
 def count_backlog(channel: Any, queue: str | None) -> int | None:
@@ -373,7 +383,7 @@ def _wrap_queue_declare(queue_declare: Callable[..., object]) -> Callable[..., o
         channel: Any, queue: str | None = None, *args: Any, **options: Any
     ) -> object:
         size = count_backlog(channel, queue)
-        with nullcontext() if size is None else override_queue_size(channel, size):
+        with _keep_kombus_count() if size is None else override_queue_size(channel, size):
             return queue_declare(channel, queue, *args, **options)
 
     return declare_and_count
@@ -384,11 +394,8 @@ def _wrap_declare(declare: Callable[..., object]) -> Callable[..., object]:
 
     @wraps(declare)
     def declare_without_count(*args: object, **options: object) -> object:
-        token = _is_declaring.set(True)
-        try:
+        with _keep_kombus_count():
             return declare(*args, **options)
-        finally:
-            _is_declaring.reset(token)
 
     return declare_without_count
 

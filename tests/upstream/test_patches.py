@@ -227,7 +227,7 @@ def test_the_plugin_sees_whether_an_app_configures_the_package(
     with Celery(set_as_current=False) as app:
         app.config_from_object(type("Config", (), settings), namespace=namespace)
         app.conf.get("imports")
-        assert plugin.configures_package(app.conf) is expected
+        assert (plugin.configures_package(app.conf) or plugin.is_django_app(app.conf)) is expected
 
 
 def test_the_plugin_knows_the_packages_names():

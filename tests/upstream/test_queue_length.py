@@ -10,6 +10,8 @@ from celery import Celery
 from kombu import Connection, Queue
 from kombu.exceptions import ChannelError
 
+from celery_strategies.upstream.app import keep_current_app
+
 CALLS = {
     "channel": lambda connection: connection.default_channel.queue_declare("jobs").message_count,
     "passive": lambda connection: connection.default_channel.queue_declare("jobs", True)[1],
@@ -120,6 +122,22 @@ def test_another_app_in_the_process_counts_and_revokes_without_a_script(
             assert connection.SimpleQueue("counted").qsize() == channel._size("counted") == 1
             assert channel.queue_purge("counted") == 1
     assert redis.client.acl_log() == []
+
+
+@pytest.mark.parametrize("options", [{}, {"sep": ":"}], ids=["default", "custom sep"])
+def test_a_count_does_not_load_the_settings_of_the_current_app(redis, options):
+    with keep_current_app(), Celery() as current:
+        current.config_from_object("not_importable_yet")
+        with Connection(redis.url, transport_options=options) as connection:
+            assert CALLS["channel"](connection) == 0
+        assert not current.configured
+
+
+def test_the_count_of_another_apps_queue_looks_for_our_keys_once(redis):
+    with Connection(redis.url) as connection:
+        redis.client.config_resetstat()
+        CALLS["channel"](connection)
+    assert redis.client.info("commandstats")["cmdstat_hexists"]["calls"] == 1
 
 
 def test_a_user_without_scripts_gets_kombus_count_of_our_queue(

@@ -93,6 +93,9 @@ def test_a_revoke_is_only_broadcast_for_some_workers_other_apps_and_other_broker
     app.control.revoke("c", pattern="worker*", matcher="glob")
     with Celery(broker=redis.url, set_as_current=False) as plain:
         plain.control.revoke("d")
+    with Celery(broker=redis.url, set_as_current=False) as second:
+        second.config_from_object({"INSTALLED_APPS": ["celery_strategies"]}, namespace="BILLING")
+        second.control.revoke("of a Django project's second app")
     with Celery(broker="memory://", set_as_current=False) as other:
         setup(other)
         other.control.revoke("e")
