@@ -681,8 +681,18 @@ class Simulation:
             if (queue, priority) == (job.queue, job.priority)
         }
         estimate, queue_mean = self._read_estimate(job)
+        time_before = float(execute("HGET", keys.state(job.queue), f"time:{job.priority}") or 0)
         yield
         after = execute("HGET", keys.run_times(job.queue), field)
+        if (
+            after is None
+        ):  # The call has set the virtual time back, which forgets the turns before it.
+            assert (
+                float(execute("HGET", keys.state(job.queue), f"time:{job.priority}"))
+                < 2**52
+                <= time_before
+            )
+            return
         refunded = min(float(before), float(reservation.get("previous_turn", 0)))
         is_free = float(after) == refunded
         if not self.model.may_keep_others_waiting(job):
@@ -1067,16 +1077,20 @@ class Simulation:
         """Check the counts of one queue, and of one of its tenants. Both take turns, to keep the test fast."""
         queue, tenant = next(self._backlogs)
         queued, scheduled = [], []
+        unread = 0  # The jobs that were set aside without their tenant.
         for name, key in snapshot.messages:
             job = self.model.jobs[name]
             if job.queue == queue and job.state is State.SCHEDULED:
                 scheduled.append(job.tenant)
+                unread += job.tenant is None
             elif job.queue == queue and job.state is State.QUEUED:
                 subqueue = parse_subqueue_key(key)
                 queued.append(subqueue[2].tenant if subqueue else job.tenant_header)
+                unread += bool(subqueue) and queued[-1] is None
         count = partial(self.store.count_backlog, queue, PRIORITIES, header="fair_key")
         assert count(None) == (len(queued), len(scheduled), 0), f"wrong backlog of {queue}"
-        expected = (queued.count(tenant), scheduled.count(tenant), 0)
+        unread *= not self.model.options[queue].tenant_header
+        expected = (queued.count(tenant), scheduled.count(tenant), unread)
         assert count(tenant) == expected, f"{tenant} in {queue} has {count(tenant)}, not {expected}"
 
     def _check_loads(self, snapshot: Snapshot) -> None:
