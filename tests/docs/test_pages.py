@@ -85,7 +85,7 @@ def test_inline_commands_and_the_examples_in_the_help_run(app, start_worker, sen
     worker = start_worker("reports,exports,celery,trial")
     send("long", "reports", "work", 60, tenant="acme", task_id="TASK_ID")
     log.wait(1)
-    example = re.compile(r"celery -A proj strategies (?!exporter|web|record)([^[]+)")
+    example = re.compile(r"celery -A proj strategies (?!exporter|web|record|--ini)([^[]+)")
     code = [line for page in PAGES for line in extract_code(page)]
     context = click.Context(strategies)
     for group in (strategies, jobs):

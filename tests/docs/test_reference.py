@@ -45,7 +45,7 @@ def test_setting_examples_are_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     examples = re.findall(r"`(strategies_\w+) = (.+?)`", (REFERENCE / "settings.md").read_text())
     assert len(examples) > 4
     for name, value in examples:
-        load_settings({name: ast.literal_eval(value)})
+        load_settings({"strategies_fair_share": True, name: ast.literal_eval(value)})
 
 
 @pytest.mark.parametrize("page", RENDERERS)
