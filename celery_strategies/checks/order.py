@@ -33,7 +33,7 @@ def check_own_queues(
 def check_queue_order(
     app: Celery, queues: Sequence[str], ranks: Mapping[str, int]
 ) -> Iterator[Finding]:
-    """Warn if nobody has chosen the strategy ``priority``, and it would let a queue starve another of the same rank.
+    """Warn if the strategy ``priority`` applies only by default, and would let a queue starve another of the same rank.
 
     Args:
         app: The app, whose settings may choose the strategy.

@@ -359,7 +359,12 @@ class StrategyConsumerMixin(ConsumerMixin):
         placement = place_worker(settings, self.connection)
         name = f"{type(self).__name__}@{socket.gethostname()}"
         context = WorkerContext(
-            self.connection, settings, name=name, max_slots=1, placement=placement
+            self.connection,
+            settings,
+            name=name,
+            max_slots=1,
+            has_own_strategy=True,
+            placement=placement,
         )
         context.run_in_background(partial(self._supervise, context), "Watchdog")
         self._slot = Slot(context, 0, StorePool(context.broker))

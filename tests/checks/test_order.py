@@ -135,7 +135,8 @@ def test_silencing_one_check_hides_no_other(app, find, silenced):
     ids=["both", "--strategy", "--rank"],
 )
 def test_a_real_worker_warns_about_its_own_queues_and_options(
-    start_worker, queues, options, expected
+    start_worker, command, queues, options, expected
 ):
     log = start_worker(queues, *options, pool="solo", **ORDERED, **FAIR).log()
     assert [check for check in ("queue order", "tenant order") if f"({check})" in log] == expected
+    assert ("queue order" in command("doctor")) == ("queue order" in expected)

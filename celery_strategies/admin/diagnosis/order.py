@@ -21,6 +21,7 @@ from celery_strategies.checks.registry import Finding, register
 from celery_strategies.checks.setup import get_named_queues
 from celery_strategies.settings import Settings
 from celery_strategies.settings.loader import find_configured
+from celery_strategies.strategies import get_strategy_name
 
 
 @register("fleet")
@@ -32,7 +33,7 @@ def check_order(
     findings = (
         finding
         for worker in workers
-        if worker.strategy == Settings.strategy
+        if worker.strategy == "priority" and not worker.has_own_strategy
         for finding in check_queue_order(app, worker.queues, worker.ranks)
     )
     yield from islice(findings, 1)  # They all have the same cure.
@@ -66,7 +67,14 @@ def _list_workers(app: Celery, settings: Settings, snapshot: Snapshot) -> list[W
         if name not in declared or not is_broadcast(declared[name])
     ]
     ranked = replace(settings, ranks={**features.get_queue_ranks(app), **settings.ranks})
-    return [WorkerInfo("", queues=tuple(ranked.sort_by_rank(names)), ranks=ranked.ranks)]
+    return [
+        WorkerInfo(
+            "assumed",
+            strategy=get_strategy_name(settings.strategy),
+            queues=tuple(ranked.sort_by_rank(names)),
+            ranks=ranked.ranks,
+        )
+    ]
 
 
 def _uses_priorities(app: Celery, snapshot: Snapshot) -> bool:

@@ -24,6 +24,8 @@ class WorkerInfo:
     pool: str | None = None
     #: See ``get_strategy_name``.
     strategy: str = "priority"
+    #: Whether the strategy comes from ``--strategy`` or from a Kombu consumer's class, and not from an app's settings.
+    has_own_strategy: bool = False
     consumer_priority: int = 0
     #: Whether the worker may take single active consumer locks, and its consumer priority counts.
     is_candidate: bool = True

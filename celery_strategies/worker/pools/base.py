@@ -96,6 +96,7 @@ class SlotPool(BasePool, Generic[Handle]):
             max_slots=self.get_capacity(),
             target_slots=self.limit,
             pool=self.settings.pool,
+            has_own_strategy=self.strategy_option is not None,
             task_names=tuple(self.app.tasks),
             private_tasks=get_private_tasks(self.app),
             celery_release=celery.__version__,
