@@ -107,7 +107,8 @@ def number_ranks(queues: Iterable[str], ranks: Mapping[str, int]) -> dict[str, i
     number, previous = 1, math.inf
     for queue in queues:
         rank = ranks.get(queue, math.inf)
-        number += rank > previous
+        if rank > previous:
+            number += 1
         numbers[queue], previous = number, rank
     return numbers
 

@@ -503,7 +503,11 @@ class _Explainer:
         for limit in self.limits:
             if limit.is_full:
                 jobs = self._describe_jobs(limit.running_jobs)
-                owners = _describe_tenants(limit.running_jobs) if limit.id.scope == "queue" else ""
+                owners = (
+                    _describe_tenants(self.snapshot, limit.running_jobs)
+                    if limit.id.scope == "queue"
+                    else ""
+                )
                 yield f"{limit.name} is at its concurrency limit of {format_concurrency(limit)}{owners}: {jobs}"
             elif limit.backoff_until:
                 delay = format_duration(limit.backoff_until - self.snapshot.now)
@@ -574,7 +578,9 @@ class _Explainer:
         """Report that no consumer has a free slot, and the tenants that hold the slots."""
         consumers = self.queue.consumers
         if consumers and all(len(worker.running_jobs) >= worker.slots for worker in consumers):
-            owners = _describe_tenants([job for worker in consumers for job in worker.running_jobs])
+            owners = _describe_tenants(
+                self.snapshot, [job for worker in consumers for job in worker.running_jobs]
+            )
             yield f"all slots of {format_names([worker.name for worker in consumers])} are busy{owners}"
 
     def _get_tenant(self) -> str | None:
@@ -612,9 +618,17 @@ class _Explainer:
         return format_names(descriptions, len(jobs))
 
 
-def _describe_tenants(jobs: Sequence[RunningJob]) -> str:
-    """Return a phrase such as `` with jobs of acme (3), bolt (1)``, or an empty string if no job has a tenant."""
+def _describe_tenants(snapshot: Snapshot, jobs: Sequence[RunningJob]) -> str:
+    """Return a phrase such as `` with jobs of acme (3), bolt (1)``, or an empty string if no job has a tenant.
+
+    The jobs of a queue that ignores tenants are named by that queue.
+    """
     if not any(job.tenant for job in jobs):
         return ""
-    counts = Counter(sorted(format_tenant(job.tenant) for job in jobs)).most_common()
+    fair = {queue.name for queue in snapshot.select_tenant_queues()}
+    names = (
+        format_tenant(job.tenant) if job.tenant or job.queue in fair else f"queue {job.queue}"
+        for job in jobs
+    )
+    counts = Counter(sorted(names)).most_common()
     return f" with jobs of {format_names([f'{name} ({count:,})' for name, count in counts])}"

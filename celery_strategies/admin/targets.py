@@ -9,11 +9,16 @@ from typing import Any
 
 from celery import Celery
 
-from celery_strategies.admin.collect.read import collect_snapshot, get_own_priorities, require_queue
+from celery_strategies.admin.collect.read import (
+    collect_snapshot,
+    find_excluded_queues,
+    get_own_priorities,
+    require_queue,
+)
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.formatting import build_command
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import LimitId, QueueSpec, is_broadcast_queue
+from celery_strategies.broker.models import LimitId, QueueSpec
 from celery_strategies.broker.models.ids import Target, normalize_tenant
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.limits import get_limits, get_overrides
@@ -22,7 +27,6 @@ from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.partitions import PartitionStore
 from celery_strategies.publishing.limits import get_limit_names, matches_limit_name
 from celery_strategies.settings import ALL_TENANTS, load_settings, read_settings
-from celery_strategies.settings.loader import read_settings_ignoring_conflicts
 from celery_strategies.worker.limit_overrides import describe_skipped_queues
 
 
@@ -54,7 +58,7 @@ def find_stores(
                 other_store, [spec]
             ):
                 stores.append(other_store)
-    if tenant is not None and queue in _find_excluded_queues(app, stores):
+    if tenant is not None and queue in find_excluded_queues(app, stores):
         if not is_undo:
             raise StrategiesError(
                 f"{queue} is excluded from fair share, so a tenant's pause, limit or weight would have no effect there"
@@ -68,37 +72,42 @@ def find_stores(
 
 def check_tenant(app: Celery, stores: list[PartitionStore], target: Target) -> str | None:
     """Return a warning if a change for a tenant skips some queues, or if the tenant has no jobs."""
-    if target.tenant is None:
+    if (tenant := target.tenant) is None:
         return None
-    excluded = _find_excluded_queues(app, stores)
-    if target.queue in excluded:
-        return None  # Only an undo gets here.
-    skipped = None if target.queue else describe_skipped_queues(excluded)
-    where = target.queue or ("any other queue" if skipped else "any queue")
-    unknown = None if target.tenant == ALL_TENANTS else _check_jobs(stores, target, where)
-    return "; ".join(filter(None, [skipped, unknown])) or None
-
-
-def _check_jobs(stores: list[PartitionStore], target: Target, where: str = "") -> str | None:
-    """Return a warning if a target's tenant has no jobs in the queues that have tenants, which *where* describes."""
-    tenant = str(target.tenant)
+    skipped = None if target.queue else describe_skipped_queues(find_excluded_queues(app, stores))
+    if tenant == ALL_TENANTS:
+        return skipped
     if not (queues := _find_tenant_queues(stores, target.queue)):
-        return "this has no effect until a worker runs with fair share"
-    known = {
+        # With a queue, find_stores() has let only an undo get here.
+        return (
+            None
+            if target.queue
+            else skipped or "this has no effect until a worker runs with fair share"
+        )
+    running = _find_running_tenants(stores, target.queue)
+    if tenant in running or _has_backlog(queues, tenant):
+        return skipped
+    known = running.union(*(queries.sample_tenants(store, name)[0] for store, name in queues))
+    matches = get_close_matches(tenant, filter(None, known - {tenant}), n=1)
+    hint = f"; did you mean {matches[0]}?" if matches else ""
+    if skipped:
+        return f"{skipped}. {tenant} has no queued or running jobs in any other queue{hint}"
+    return f"{tenant} has no queued or running jobs in {target.queue or 'any queue'}{hint}"
+
+
+def _find_running_tenants(stores: list[PartitionStore], queue: str | None) -> set[str | None]:
+    """Return the tenants that have running jobs, in all queues or in one."""
+    return {
         job.tenant
         for store in stores
         for worker in get_workers(store, 0)
         for job in worker.running_jobs
-        if target.queue in (None, job.queue)
+        if queue in (None, job.queue)
     }
-    if tenant in known or any(
-        store.count_backlog(name, [0], tenant).total for store, name in queues
-    ):
-        return None
-    known.update(*(queries.sample_tenants(store, name)[0] for store, name in queues))
-    matches = get_close_matches(tenant, filter(None, known - {tenant}), n=1)
-    hint = f"; did you mean {matches[0]}?" if matches else ""
-    return f"{tenant} has no queued or running jobs in {where}{hint}"
+
+
+def _has_backlog(queues: list[tuple[PartitionStore, str]], tenant: str) -> bool:
+    return any(store.count_backlog(name, [0], tenant).total for store, name in queues)
 
 
 def expand_wildcard(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -112,7 +121,10 @@ def expand_wildcard(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def reject_wildcard(stores: list[PartitionStore], target: Target) -> None:
     """Raise ValueError for the tenant ``*``, unless a tenant of that name has jobs."""
-    if target.tenant == normalize_tenant(ALL_TENANTS) and _check_jobs(stores, target):
+    if (tenant := target.tenant) != normalize_tenant(ALL_TENANTS):
+        return
+    queues = _find_tenant_queues(stores, target.queue)
+    if not (tenant in _find_running_tenants(stores, target.queue) or _has_backlog(queues, tenant)):
         raise ValueError("'*' stands for all tenants only in a limit. Name one tenant")
 
 
@@ -145,22 +157,6 @@ def check_resumed(
 def _has_backoffs(app: Celery, store: PartitionStore) -> bool:
     """Return whether any back-off holds jobs. Only then is it worth importing the app's tasks to see whose it is."""
     return any(limit.backoff_until for limit in collect_snapshot(app, store).task_limits.values())
-
-
-def _find_excluded_queues(app: Celery, stores: list[PartitionStore]) -> set[str]:
-    """Return the queues that the app's settings, or a live worker's, exclude from fair share."""
-    excluded = set(read_settings_ignoring_conflicts(app.conf).fair_share_exclude)
-    for store in stores:
-        workers = get_workers(store, queries.get_time(store))
-        served = {
-            queue
-            for worker in workers
-            if worker.is_alive and worker.tenant_header
-            for queue in worker.queues
-            if not is_broadcast_queue(queue)
-        }
-        excluded |= served - {name for _, name in _find_tenant_queues([store], None)}
-    return excluded
 
 
 def _find_tenant_queues(

@@ -17,6 +17,7 @@ from celery_strategies import (
     current_tenant,
     limit,
 )
+from celery_strategies.admin.exporter import OTHERS, MetricsCollector
 from celery_strategies.settings import Settings
 from celery_strategies.simulation.replay import LoggedJob, replay_log
 from tests.support.project import LOG
@@ -133,6 +134,8 @@ def test_the_jobs_of_a_tenant_are_found_in_every_state(client, jobs_in_each_stat
 def test_a_command_without_the_apps_settings_finds_them_too(redis, jobs_in_each_state):
     with Celery(broker=redis.url, set_as_current=False) as bare, Client(bare) as client:
         assert len(list_ids(client, tenant="acme", states=list(JobState))) == 6
+        assert client.get_job("bolt-waiting").tenant == "bolt"
+        assert client.get_position("bolt-waiting") == 2
         assert SKIPPED in client.pause(tenant="acme").warning
 
 
@@ -220,6 +223,38 @@ def test_jobs_that_were_classified_before_still_run_and_their_pause_can_be_ended
     client.resume(queue="ledger", tenant="acme")
     new.drain()
     assert log.read() == ["b1", "a2", "a1"]
+
+
+def test_a_tenant_can_be_paused_in_the_queue_until_the_last_old_worker_has_stopped(
+    app, client, make_worker
+):
+    old = make_worker("ledger", strategies_fair_share_exclude=[])
+    new = make_worker("ledger", strategies_fair_share_exclude=["ledger"])
+    client.pause(queue="ledger", tenant="acme")
+    old.stop()
+    new.drain()
+    with pytest.raises(StrategiesError, match="ledger is excluded from fair share"):
+        client.pause(queue="ledger", tenant="bolt")
+
+
+def test_explain_and_the_metrics_do_not_miss_the_tenants_of_that_queue(
+    client, clock, send, make_worker, command
+):
+    worker = make_worker("ledger,jobs", slots=2)
+    for queue in ("ledger", "jobs"):
+        send("long", queue, "work", 600, tenant="acme")
+    worker.run_for(clock, 20)
+    send("waiting", tenant="bolt", task_id="waiting")
+    assert "with jobs of acme (1), queue ledger (1)" in command("explain waiting")
+    samples = [
+        sample for metric in MetricsCollector(client.app, 10).collect() for sample in metric.samples
+    ]
+    starts = {
+        (sample.labels["queue"], sample.labels["tenant"])
+        for sample in samples
+        if sample.name.endswith("tenant_starts_total") and sample.value
+    }
+    assert starts == {("jobs", "acme"), ("ledger", OTHERS)}
 
 
 def test_doctor_does_not_miss_the_tenants_of_that_queue(app, clock, send, make_worker, command):

@@ -53,6 +53,17 @@ def test_a_cancel_follows_a_chain_that_changes_queues(client, start_evasive_chai
     assert (result.changed, result.warnings, client.list_jobs().jobs) == (1, {}, [])
 
 
+def test_an_excluded_queue_does_not_keep_a_cancel_from_following_a_chain(
+    app, client, send, make_worker, start_evasive_chain
+):
+    app.conf.strategies_fair_share_exclude = ["ledger"]
+    send("entry", "ledger", tenant="bolt", countdown=3600)
+    make_worker("ledger").drain()
+    start_evasive_chain(4)
+    result = client.cancel(JobSelector(tenant="acme"))
+    assert (result.changed, result.warnings) == (1, {})
+
+
 def test_a_cancel_that_gives_up_says_so(client, start_evasive_chain, monkeypatch):
     monkeypatch.setattr(cancel, "SEARCH_AGAIN_SECONDS", 0)
     start_evasive_chain(4)

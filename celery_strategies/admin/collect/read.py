@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
+from itertools import filterfalse
 
 from celery import Celery
 
@@ -28,7 +29,13 @@ from celery_strategies.admin.snapshot import (
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import DIRECT_QUEUE_SUFFIX, MAX_USAGE_NAMES
 from celery_strategies.broker.keys import DEFAULT_NAMES
-from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueOptions, QueueSpec
+from celery_strategies.broker.models import (
+    ALL_PRIORITIES,
+    LimitId,
+    QueueOptions,
+    QueueSpec,
+    is_broadcast_queue,
+)
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.broker.operations.limits import (
@@ -51,6 +58,7 @@ from celery_strategies.partitions import PartitionStore
 from celery_strategies.publishing.limits import find_declared_rule
 from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.settings import LimitRule, read_settings
+from celery_strategies.settings.loader import read_settings_ignoring_conflicts
 from celery_strategies.settings.models import DEFAULT_PARTITION
 from celery_strategies.stats.models import DEFAULT_PERIOD, Stats, UsageByTenant
 from celery_strategies.stats.store import get_usage
@@ -192,6 +200,22 @@ def get_consumed_priorities(app: Celery, queue: str) -> tuple[int, ...]:
     """Return the priorities of a queue whose lists a worker with this app's settings consumes."""
     steps = (app.conf.broker_transport_options or {}).get("priority_steps")
     return get_used_priorities(app, queue, steps)
+
+
+def find_excluded_queues(app: Celery, stores: Iterable[PartitionStore]) -> set[str]:
+    """Return the queues that the app's settings, or a live worker's, exclude from fair share.
+
+    During the deploy that excludes a queue, the old workers' options may still give it tenants. It does not count then.
+    """
+    excluded = set(read_settings_ignoring_conflicts(app.conf).fair_share_exclude)
+    with_tenants = set[str]()
+    for store in stores:
+        for worker in get_workers(store, queries.get_time(store)):
+            if worker.is_alive and worker.tenant_header:
+                excluded.update(filterfalse(is_broadcast_queue, worker.queues))
+        options = queries.get_queue_options(store)
+        with_tenants.update(name for name in options if options[name].tenant_header)
+    return excluded - with_tenants
 
 
 def get_own_priorities(app: Celery, store: PartitionStore, queue: str) -> tuple[int, ...]:

@@ -14,7 +14,7 @@ from typing import Any
 
 from celery import Celery
 
-from celery_strategies.admin.collect.read import get_own_priorities
+from celery_strategies.admin.collect.read import find_excluded_queues, get_own_priorities
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.jobs.operation import MALFORMED_JOB_ERRORS, Operation, ProgressCallback
 from celery_strategies.admin.jobs.search import Search
@@ -155,15 +155,18 @@ class Cancellation(Operation):
         """Search once more, and return whether selected jobs may still be left."""
         self._is_following = True
         changed, seen = self.changed, self._seen
-        count = self._count_tenants_jobs()
-        if count == 0 and not self._escaped:
+        # The running jobs of an excluded queue count for no tenant, so only a search can find those.
+        excluded = find_excluded_queues(self.app, (part.store for part in self.search.parts))
+        counted = [name for name in self.search.queues if name not in excluded]
+        count = self._count_tenants_jobs(counted)
+        if count == 0 and not self._escaped and len(counted) == len(self.search.queues):
             return False
         self._search_once()
         # A job that was seen both before and after the count is one of those counted.
         return self.changed > changed or len(seen & self._seen) < (count or 0)
 
-    def _count_tenants_jobs(self) -> int | None:
-        """Return how many unfinished jobs the tenant has now, or None unless all are selected and can be counted.
+    def _count_tenants_jobs(self, names: list[str]) -> int | None:
+        """Return a tenant's unfinished jobs in some queues, or None unless all are selected and can be counted.
 
         A job publishes its next step before it ends, so a workflow that goes on is always among them.
         """
@@ -172,14 +175,8 @@ class Cancellation(Operation):
             tenant=tenant, states=UNFINISHED_STATES
         ):
             return None
-        settings = read_settings(self.app.conf)[0]
-        if set(settings.fair_share_exclude) & set(self.search.queues):
-            return None  # Their running jobs count for no tenant.
-        header = settings.tenant_header
-        queues = [
-            QueueSpec(name, get_own_priorities(self.app, self.store, name))
-            for name in self.search.queues
-        ]
+        header = read_settings(self.app.conf)[0].tenant_header
+        queues = [QueueSpec(name, get_own_priorities(self.app, self.store, name)) for name in names]
         counts = [part.store.count_unfinished(queues, tenant, header) for part in self.search.parts]
         return None if None in counts else sum(filter(None, counts))
 

@@ -24,6 +24,7 @@ from celery_strategies.admin.collect.read import (
     MAX_SCANNED_KEYS,
     Collector,
     find_declared_queues,
+    find_excluded_queues,
     get_own_priorities,
     mark_blocked,
     require_queue,
@@ -53,7 +54,8 @@ from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.deduplication.models import UniqueClaim
 from celery_strategies.deduplication.store import get_key
 from celery_strategies.partitions import PartitionStore
-from celery_strategies.settings import Settings, read_settings
+from celery_strategies.settings import read_settings
+from celery_strategies.settings.loader import uses_package
 from celery_strategies.utils import batched
 
 #: Subqueues whose lengths one pipeline reads.
@@ -462,8 +464,9 @@ class StoreSearch:
         """Return how many of its tenant's queued jobs go before a job in a list. Without fair share, all count."""
         count = 0
         order = (own.priority, own.order_in_tenant)
-        is_excluded = job.queue in self._settings.fair_share_exclude
-        has_one_order = is_excluded or not self._get_tenant_header(job.queue)
+        has_one_order = not self.get_options(job.queue).tenant_header and (
+            not self._configured_header or job.queue in find_excluded_queues(self.app, [self.store])
+        )
         subqueues = queries.measure_subqueues(
             self.store, self._get_index(job.queue, {job.tenant, own.tenant})
         )
@@ -554,17 +557,13 @@ class StoreSearch:
     def _configured_header(self) -> str | None:
         """The header that names tenants by the app's settings, also in the queues that are excluded from fair share.
 
-        A Kombu consumer's settings are in no app. So a search for a tenant also asks the workers.
+        An app that has only the broker's URL asks the workers instead, as for the queues of a Kombu consumer.
         """
-        header = build_queue_options(Queue(), self._settings).tenant_header
-        if header or not self.selector.tenant:
+        header = build_queue_options(Queue(), read_settings(self.app.conf)[0]).tenant_header
+        if header or (uses_package(self.app.conf) and not self.selector.tenant):
             return header
         workers = get_workers(self.store, self.now)
         return next((worker.tenant_header for worker in workers if worker.tenant_header), None)
-
-    @cached_property
-    def _settings(self) -> Settings:
-        return read_settings(self.app.conf)[0]
 
 
 def _may_repeat(task_ids: Iterable[str]) -> bool:

@@ -100,14 +100,12 @@ end
 
 -- Return the rank of a queue. One that the worker no longer consumes counts as one of the last.
 local function get_rank(selection, queue)
-  local rank
   for _, selected in ipairs(selection) do
-    rank = selected.rank
     if selected.queue == queue then
-      break
+      return selected.rank
     end
   end
-  return rank
+  return #selection > 0 and selection[#selection].rank or 1
 end
 
 -- Return the queues with a job that may run, and that goes before a reserved job by the strategy or by its priority.
