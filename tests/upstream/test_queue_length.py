@@ -11,6 +11,7 @@ from kombu import Connection, Queue
 from kombu.exceptions import ChannelError
 
 from celery_strategies.upstream.app import keep_current_app
+from tests.support.waiting import wait_until
 
 CALLS = {
     "channel": lambda connection: connection.default_channel.queue_declare("jobs").message_count,
@@ -97,7 +98,8 @@ def test_a_job_that_a_worker_holds_for_its_eta_does_not_count(app, send, log, st
     send("now")
     worker = start_worker(stock=stock)
     log.wait(1)
-    assert {count(app, call) for call in CALLS.keys() - {"passive", "qsize"}} == {0}
+    # A starting sidecar's first heartbeat can lack the worker's queues, until the next one a second later.
+    wait_until(lambda: {count(app, call) for call in CALLS.keys() - {"passive", "qsize"}} == {0})
     worker.end()
     assert {count(app, call) for call in CALLS} == {1}
 
