@@ -38,6 +38,8 @@ SYSTEMS = {
     "fair": "with fair share",
     "recommended": "with setup()",
     "history": "with setup() and a history",
+    "ranked": "with setup() and a rank",
+    "excluded": "with setup() and all queues excluded",
     "stock-producer": "producer without the package",
     "huey": "Huey",
     "dramatiq": "Dramatiq",
@@ -55,7 +57,12 @@ SCENARIOS = {
     "near-empty-15": Scenario(3, 4, MAIN_SYSTEMS, jobs=200, rate=100, queues=15),
     "large-fleet": Scenario(50, 2, ("celery", *OURS), jobs=200, rate=100, queues=5),
     "saturated": Scenario(
-        1, 4, (*MAIN_SYSTEMS, "fair", "history", *PEERS), jobs=300, rounds=15, queues=5
+        1,
+        4,
+        (*MAIN_SYSTEMS, "fair", "history", "ranked", "excluded", *PEERS),
+        jobs=300,
+        rounds=15,
+        queues=5,
     ),
     "saturated-1": Scenario(1, 4, MAIN_SYSTEMS, jobs=300, rounds=15),
     "production": Scenario(1, 4, MAIN_SYSTEMS, jobs=200, rounds=15, production=True, queues=5),

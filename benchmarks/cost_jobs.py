@@ -67,17 +67,23 @@ else:
         import celery_strategies
 
         assert celery_strategies.__file__.startswith(os.environ["PYTHONPATH"]), "wrong commit"
-    if LIBRARY in ("fair", "recommended", "history"):
+    has_defaults_of_setup = LIBRARY in ("recommended", "history", "ranked", "excluded")
+    if has_defaults_of_setup or LIBRARY == "fair":
         app.conf.strategies_fair_share = lambda job: job.argument("tenant")
     if LIBRARY == "history":
         # Few enough that each job soon pushes out another.
         app.conf.strategies_history = 100
-    if LIBRARY in ("recommended", "history"):
+    if has_defaults_of_setup:
         # An earlier commit may lack the strategy.
         strategies = import_module("celery_strategies.strategies").STRATEGIES
         app.conf.strategies_strategy = "least_busy" if "least_busy" in strategies else "round_robin"
         app.conf.strategies_fair_share_by = "time"
-    if queues := list(app.conf.task_queues or ()):
+    queues = list(app.conf.task_queues or ())
+    if LIBRARY == "ranked":
+        app.conf.strategies_ranks = dict.fromkeys(queues[:1], 1)
+    if LIBRARY == "excluded":
+        app.conf.strategies_fair_share_exclude = queues
+    if queues:
         app.conf.task_routes = [lambda name, args, *_, **__: queues[args[0] // 3 % len(queues)]]
     send = app.task(name="job")(job).delay
 
