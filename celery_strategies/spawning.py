@@ -30,7 +30,12 @@ from celery.utils.imports import cwd_in_path
 
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.settings import read_settings
-from celery_strategies.upstream.app import keep_current_app, unwrap_app, wrap_pickled_settings
+from celery_strategies.upstream.app import (
+    adopt_new_tasks,
+    keep_current_app,
+    unwrap_app,
+    wrap_pickled_settings,
+)
 
 #: What a function has besides its code, its globals and its closure.
 FUNCTION_ATTRIBUTES = ("__name__", "__qualname__", "__module__", "__defaults__", "__kwdefaults__")
@@ -78,7 +83,7 @@ class LazyCallable:
     @cached_property
     def _callable(self) -> Callable[..., object]:
         # The callable's module may create an app, which must not take the place of the one that runs the jobs.
-        with keep_current_app(), cwd_in_path():
+        with adopt_new_tasks(unwrap_app(current_app)), keep_current_app(), cwd_in_path():
             # Imports the tasks and sets up Django, once. A pool child has done that, but embedded beat has not.
             current_app.loader.init_worker()
             return self._load()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import os
 import pickle
 import subprocess
 import sys
@@ -14,7 +15,7 @@ from celery import Celery
 
 from celery_strategies import ImproperlyConfigured, setup
 from tests.support.processes import ProcessTree
-from tests.support.worker import MACOS, project_environment
+from tests.support.worker import MACOS, PYTHONPATH, project_environment
 
 #: The tenant function of each case returns the value of ``state``, which only the new process sets.
 MODULE = """
@@ -209,3 +210,34 @@ def test_a_script_keeps_its_classes_and_its_globals(app, redis, log, tmp_path, p
     command = [sys.executable, "script.py", pool]
     with closing(ProcessTree(command, tmp_path / "log", env, cwd=tmp_path)):
         assert log.wait(1, timeout=90) == ["set in the child"]
+
+
+@pytest.mark.slow
+def test_embedded_beat_knows_the_tasks_that_it_imports_for_the_tenant_function(tmp_path):
+    """Beat may be spawned before the pool has set FORKED_BY_MULTIPROCESSING, which would bind them to its app."""
+    source = """
+from celery import Celery
+from celery_strategies import setup
+
+app = Celery("proj", broker="memory://")
+app.conf.include = ["proj"]
+setup(app, tenant=lambda job: job.argument("customer"))
+@app.task
+def report(customer): ...
+"""
+    (tmp_path / "proj.py").write_text(source)
+    publish = """
+import pickle
+from celery import signals
+app = pickle.load(open("app.pickle", "rb"))
+app.set_current()
+assert "proj.report" not in app.tasks
+signals.before_task_publish.connect(lambda headers, **_: print(headers["fair_key"]), weak=False)
+app.send_task("proj.report", ["acme"])
+"""
+    env = {**os.environ, "PYTHONPATH": PYTHONPATH}
+    for code in (DUMP, publish):
+        output = subprocess.check_output(
+            [sys.executable, "-c", code], cwd=tmp_path, env=env, text=True
+        )
+    assert output == "acme\n"

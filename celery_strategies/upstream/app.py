@@ -63,6 +63,17 @@ def keep_current_app() -> Iterator[None]:
             default.set_default()
 
 
+@contextmanager
+def adopt_new_tasks(app: Celery) -> Iterator[None]:
+    """Give an app the shared tasks that a block defines. Celery does that only until the app is finalized."""
+    finalizers = vars(_state)["_on_app_finalizers"]
+    known = set(finalizers)
+    yield
+    if app.finalized:  # type: ignore[attr-defined]
+        for finalizer in finalizers - known:
+            finalizer(app)
+
+
 def wrap_pickled_settings(app: Any, wrap: Callable[[Any], object]) -> None:
     """Whenever an app is pickled or copied, pass its assigned settings and its configuration object through *wrap*."""
 
