@@ -524,6 +524,15 @@ class Snapshot:
         """
         return list(self.queues.values()) if name is None else [self.get_queue(name)]
 
+    @property
+    def excluded_queues(self) -> list[str]:
+        """The queues that have consumers but no tenants, although other queues have tenants."""
+        if not self.select_tenant_queues():
+            return []
+        return [
+            name for name, queue in self.queues.items() if queue.consumers and not queue.has_tenants
+        ]
+
     def select_tenant_queues(self, name: str | None = None) -> list[Queue]:
         """Return those results of :meth:`select_queues` that have tenants.
 

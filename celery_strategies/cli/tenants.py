@@ -15,6 +15,7 @@ from celery_strategies.admin.formatting import (
     format_count,
     format_duration,
     format_fraction,
+    format_names,
     format_pause,
     format_rate,
     format_tenant,
@@ -83,7 +84,7 @@ def tenants(
     title = f"{scope}: {format_count(len(rows), 'tenant')}"
     if unclassified := sum(queue_snapshot.unclassified for queue_snapshot in queues):
         title += f", and {format_count(unclassified)} not yet classified by tenant"
-    print_line(title)
+    print_line(title + _describe_excluded_queues(snapshot, queue))
     if rows:
         headers = ("tenant", *STATES, "wait", "weight", "limit", "")
         print_table(headers, list(map(_format_jobs, rows)), max_rows)
@@ -94,6 +95,13 @@ def tenants(
             click.echo()
             print_line(crowding.message)
             print_hint(crowding.hint, indent=2)
+
+
+def _describe_excluded_queues(snapshot: Snapshot, queue: str | None) -> str:
+    """Return a sentence to append that names the queues which a list of all queues leaves out, if any."""
+    if queue or not snapshot.excluded_queues:
+        return ""
+    return f". Not counted, for lack of fair share: {format_names(snapshot.excluded_queues)}"
 
 
 def _explain_no_tenants(snapshot: Snapshot, queue: str | None) -> str:

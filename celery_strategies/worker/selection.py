@@ -107,7 +107,7 @@ def _say_what_is_ignored(worker: WorkController, settings: Settings) -> None:
         if instance is worker and (ignored := _find_ignored(worker.app, settings)):
             logger.warning(
                 "System check (stock workers): this worker ignores %s. Hint: use %s",
-                " and ".join(ignored),
+                " and ".join(filter(None, [", ".join(ignored[:-1]), ignored[-1]])),
                 _get_remedy(worker),
             )
 
@@ -127,7 +127,7 @@ def _find_ignored(app: Celery, settings: Settings) -> list[str]:
     if settings.group_mode:
         ignored.append("the order within groups")
     if len(queues) > 1 and (settings.ranks or settings.strategy != Settings.strategy):
-        ignored.append("the strategy and the ranks of its queues")
+        ignored.append("the order among its queues")
     if settings.fair_share and set(queues).difference(settings.fair_share_exclude):
         ignored.append("fair share")
     return ignored

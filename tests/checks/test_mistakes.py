@@ -312,7 +312,7 @@ def test_judoscale_is_named_if_jobs_wait_outside_of_celerys_list(app, monkeypatc
         ({"strategies_single_active_consumer": ["jobs"]}, "the order of queue jobs"),
         (
             {"strategies_ranks": {"jobs": 1}, **FAIR},
-            "the strategy and the ranks of its queues and fair share",
+            "the order among its queues and fair share",
         ),
         ({"strategies_single_active_consumer": ["ledger"]}, None),
         ({**FAIR, "strategies_silenced_checks": ["stock workers"]}, None),

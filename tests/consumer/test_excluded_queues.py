@@ -265,8 +265,11 @@ def test_doctor_does_not_miss_the_tenants_of_that_queue(app, clock, send, make_w
     worker.run_for(clock, 10)
     send("i j", "ledger")
     assert json.loads(command("doctor --json")) == []
-    assert "ledger" not in command("tenants")
+    assert "Not counted, for lack of fair share: ledger" in command("tenants")
+    assert "no tenant" not in command("tenants")
     assert "ledger has no fair share" in command("tenants --queue ledger")
+    command("pause --tenant acme")
+    assert "The pause does not apply in ledger" in command("doctor")
 
 
 def test_doctor_names_workers_that_do_not_exclude_the_queue_yet(app, make_worker, command):

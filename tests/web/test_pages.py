@@ -381,5 +381,6 @@ def test_no_page_misses_the_tenants_of_an_excluded_queue(app, client, clock, sen
         markup = client.get(path).text.partition("<footer")[0]  # The charts' data are attributes.
         assert "no tenant" not in markup
         assert "strategies_fair_share" not in markup
+    assert "a tenant's pause or limit doesn't apply in them: ledger." in client.read("tenants")
     assert "lighter tenants" not in client.read("tenants")
     assert "entry-7" in client.read("jobs?tenant=acme")

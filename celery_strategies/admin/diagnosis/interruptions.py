@@ -178,6 +178,8 @@ def check_pauses(snapshot: Snapshot) -> Iterator[Finding]:
         message = f"{Target(**target).describe()} is {format_pause(limit.paused_until or 0)}"
         if limit.backlog:
             message += f", which holds {format_count(limit.backlog)}"
+        if limit.id.scope == "overall" and snapshot.excluded_queues:
+            message += f". The pause does not apply in {format_names(snapshot.excluded_queues)}"
         if entry := snapshot.paused_by.get(limit.id):
             message += f". It was paused {format_author(entry)}"
         message += ". Resume it only if the reason is gone"
