@@ -19,11 +19,12 @@ import celery_strategies
 BROKER_URL = {url!r}
 CELERY_IMPORTS = ["celery_strategies", "handlers"]
 
-CELERY_STRATEGIES_RANKS = {{"alerts": 1, "reports": 2}}
+CELERY_STRATEGIES_RANKS = {{"alerts": 1, "reports": 2, "ledger": 3}}
 CELERY_STRATEGIES_PRIORITY_LEVELS = {{"reports": 3}}
 CELERY_STRATEGIES_FAIR_SHARE = lambda job: {{"a": ("acme", 3), "b": "bolt"}}.get(job.kwargs.get("by"))
 CELERY_STRATEGIES_EVENT_FAIR_SHARE = lambda topic, payload: payload[0]
 CELERY_STRATEGIES_SINGLE_ACTIVE_CONSUMER = ["ledger"]
+CELERY_STRATEGIES_FAIR_SHARE_EXCLUDE = ["ledger"]
 CELERY_STRATEGIES_LEASE = 3
 """
 PROJECT = """\
