@@ -10,6 +10,7 @@ from celery import Celery
 from kombu import Connection, Queue
 from kombu.exceptions import ChannelError
 
+from celery_strategies import Client
 from celery_strategies.upstream.app import keep_current_app
 from tests.support.waiting import wait_until
 
@@ -98,8 +99,13 @@ def test_a_job_that_a_worker_holds_for_its_eta_does_not_count(app, send, log, st
     send("now")
     worker = start_worker(stock=stock)
     log.wait(1)
-    # A starting sidecar's first heartbeat can lack the worker's queues, until the next one a second later.
-    wait_until(lambda: {count(app, call) for call in CALLS.keys() - {"passive", "qsize"}} == {0})
+    if not stock:  # start_worker() returns at the first job, which can be before that.
+        with Client(app) as client:
+            wait_until(
+                lambda: any(each.ready and each.queues for each in client.get_snapshot().workers),
+                "a heartbeat says that the worker is ready",
+            )
+    assert {count(app, call) for call in CALLS.keys() - {"passive", "qsize"}} == {0}
     worker.end()
     assert {count(app, call) for call in CALLS} == {1}
 
