@@ -320,14 +320,13 @@ class MetricsCollector(Collector):
         """Yield the counters of a queue's heaviest tenants and of the others, and the recent waits of the same."""
         # Each partition names its own tenants. A sum would decrease whenever one of them drops a tenant.
         named: set[str | None] = set()
-        # The jobs of an excluded queue count among the others. The empty label would say that they lack a tenant.
-        is_excluded = not queue.has_tenants and bool(snapshot.select_tenant_queues())
         for partition, part in snapshot.parts.items():
             own = part.queues.get(queue.name)
             if own is None or not own.usage_counters.tenants:
                 continue
             counters = own.usage_counters
-            if is_excluded:
+            if snapshot.is_excluded(queue):
+                # Its jobs count among the others. The empty label would say that they lack a tenant.
                 counters = replace(counters, tenants={}, others=counters.total)
             named.update(counters.tenants)
             series = {_get_label(name): usage for name, usage in counters.tenants.items()}

@@ -524,13 +524,26 @@ class Snapshot:
         """
         return list(self.queues.values()) if name is None else [self.get_queue(name)]
 
+    @cached_property
+    def has_tenants(self) -> bool:
+        """Whether any queue has tenants."""
+        return bool(self.select_tenant_queues())
+
+    def is_excluded(self, queue: Queue) -> bool:
+        """Return whether a queue has no fair share, although other queues have it.
+
+        Args:
+            queue: One of ``queues``.
+        """
+        return self.has_tenants and not queue.has_tenants
+
     @property
     def excluded_queues(self) -> list[str]:
-        """The queues that have consumers but no tenants, although other queues have tenants."""
-        if not self.select_tenant_queues():
-            return []
+        """The names of the excluded queues that have consumers."""
         return [
-            name for name, queue in self.queues.items() if queue.consumers and not queue.has_tenants
+            name
+            for name, queue in self.queues.items()
+            if queue.consumers and self.is_excluded(queue)
         ]
 
     def select_tenant_queues(self, name: str | None = None) -> list[Queue]:

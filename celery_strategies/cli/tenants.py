@@ -106,7 +106,7 @@ def _describe_excluded_queues(snapshot: Snapshot, queue: str | None) -> str:
 
 def _explain_no_tenants(snapshot: Snapshot, queue: str | None) -> str:
     """Say why a queue, or every queue, has no tenants."""
-    if snapshot.select_tenant_queues():
+    if snapshot.has_tenants:
         return f"No tenants: {queue} has no fair share, so it ignores them."
     return "No tenants: start a worker with the setting strategies_fair_share."
 
