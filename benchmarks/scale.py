@@ -34,12 +34,12 @@ from benchmarks.workers import STARTS_KEY, run_redis, run_worker
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.operations.workers import get_workers
+from celery_strategies.broker.partitions import open_partitions
 from celery_strategies.broker.store import Store
 from celery_strategies.ipc.control_log import AddQueue
 from celery_strategies.ipc.notices import NoticeWriter
 from celery_strategies.ipc.shared import WorkerConfig
 from celery_strategies.ipc.table import Phase
-from celery_strategies.partitions import open_partitions
 from celery_strategies.publishing.batch import publish_batch
 from celery_strategies.settings.loader import RECOMMENDED
 from celery_strategies.sidecar.context import SidecarConfig, SidecarContext

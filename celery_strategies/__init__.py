@@ -33,9 +33,9 @@ from celery_strategies.publishing.limits import limit, limits_concurrency
 from celery_strategies.publishing.middleware import tenant_middleware
 from celery_strategies.publishing.tenant import NO_TENANT, OutgoingJob, Tenant
 from celery_strategies.settings.loader import DEFAULTS_KEY, RECOMMENDED
-from celery_strategies.spawning import make_picklable
 from celery_strategies.upstream import patches
 from celery_strategies.upstream.app import forget_task_sender, unwrap_app
+from celery_strategies.upstream.spawning import make_picklable
 from celery_strategies.version import __version__
 
 if TYPE_CHECKING:

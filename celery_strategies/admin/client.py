@@ -74,9 +74,9 @@ from celery_strategies.broker.operations.audit import Actor, AuditEntry
 from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.operations.editing import Edit
 from celery_strategies.broker.operations.limits import get_limits
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.errors import StrategiesError, truncate_line
-from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import read_settings, validate_name
 from celery_strategies.stats.buckets import Resolution
 from celery_strategies.stats.models import UsageByTenant

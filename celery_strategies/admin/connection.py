@@ -12,8 +12,8 @@ from celery.exceptions import SoftTimeLimitExceeded
 from celery_strategies.broker.connect import validate_broker, validate_server
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.operations.diagnostics import describe_foreign_key
+from celery_strategies.broker.partitions import PartitionStore, open_partitions
 from celery_strategies.errors import StrategiesError, truncate_line
-from celery_strategies.partitions import PartitionStore, open_partitions
 
 logger = logging.getLogger(__name__)
 

@@ -44,8 +44,8 @@ from celery_strategies.broker.operations.queries import (
     get_next_arrival,
 )
 from celery_strategies.broker.operations.workers import RegisteredWorker, RunningJob
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.errors import StrategiesError
-from celery_strategies.partitions import PartitionStore
 from celery_strategies.simulation.fair_share import is_passed_over, select_first
 from celery_strategies.strategies import STRATEGIES, Facts, number_ranks, order_queues
 

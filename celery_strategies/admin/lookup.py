@@ -25,7 +25,7 @@ from celery_strategies.admin.messages import read_first_sent_at
 from celery_strategies.admin.models import Job, JobSelector
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.operations.browse import parse_envelope
-from celery_strategies.partitions import PartitionStore
+from celery_strategies.broker.partitions import PartitionStore
 
 
 class Lookup:

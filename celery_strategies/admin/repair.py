@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from celery_strategies.admin.formatting import format_count
 from celery_strategies.broker.operations import diagnostics, queries
-from celery_strategies.partitions import PartitionStore
+from celery_strategies.broker.partitions import PartitionStore
 
 
 def repair_store(store: PartitionStore, *, dry_run: bool) -> list[str]:

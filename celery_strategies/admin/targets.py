@@ -23,8 +23,8 @@ from celery_strategies.broker.models.ids import Target, normalize_tenant
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.limits import get_limits, get_overrides
 from celery_strategies.broker.operations.workers import get_workers
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.errors import StrategiesError, suggest_name
-from celery_strategies.partitions import PartitionStore
 from celery_strategies.publishing.limits import get_limit_names, matches_limit_name
 from celery_strategies.settings import ALL_TENANTS, load_settings, read_settings
 from celery_strategies.worker.limit_overrides import describe_skipped_queues

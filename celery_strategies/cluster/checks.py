@@ -10,6 +10,7 @@ from typing import cast
 from celery import Celery
 from kombu import Queue
 
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.checks import Finding
 from celery_strategies.cluster.nodes import CLUSTER_ERRORS, Address, Cluster, get_slot
 from celery_strategies.cluster.partitions import PartitionMap
@@ -17,7 +18,6 @@ from celery_strategies.cluster.placement import validate_spread_queue
 from celery_strategies.cluster.routes import find_spanning_limits
 from celery_strategies.cluster.stores import ClusterPartitions
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import Settings
 from celery_strategies.settings.models import DEFAULT_PARTITION
 

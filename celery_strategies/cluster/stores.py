@@ -20,6 +20,7 @@ from celery_strategies.broker.models import LimitId, QueueSpec
 from celery_strategies.broker.operations.limits import get_overrides
 from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.store import open_store
+from celery_strategies.broker.partitions import Partitions, PartitionStore
 from celery_strategies.broker.store import Store
 from celery_strategies.cluster import routes
 from celery_strategies.cluster.nodes import (
@@ -34,7 +35,6 @@ from celery_strategies.cluster.partitions import (
     get_partition,
     get_partition_map,
 )
-from celery_strategies.partitions import Partitions, PartitionStore
 from celery_strategies.settings import LimitRule
 from celery_strategies.settings.models import DEFAULT_PARTITION
 

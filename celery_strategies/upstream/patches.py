@@ -13,7 +13,7 @@ Registered through extension points:
 
 Overridden on single objects, which other apps do not see:
 
-* how the app of a worker, or of ``setup()``, is pickled (``spawning.py``);
+* how the app of a worker, or of ``setup()``, is pickled (``upstream/spawning.py``);
 * a worker's app and result backends (``execution/overrides.py``, ``worker/pools/offload.py``, ``upstream/worker.py``);
 * its tasks and their request stacks (``execution/tasks.py``, ``execution/coroutines.py``, ``upstream/worker.py``).
   ``__call__`` is replaced on a task's class, which another app in the worker's process could share;

@@ -13,22 +13,23 @@ from celery.utils.imports import symbol_by_name
 from celery.utils.nodenames import node_format
 from celery.worker import WorkController
 
-from celery_strategies import checks, spawning
+from celery_strategies import checks
 from celery_strategies.broker.connect import place_worker, split_failover_list, validate_broker
 from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.partitions import open_partitions
 from celery_strategies.broker.probe import probe_server
 from celery_strategies.broker.scripts import import_key_modules
 from celery_strategies.consumer.queues import validate_queue_names, validate_strategy
 from celery_strategies.errors import describe_missing_extra, invalid_setting
 from celery_strategies.execution.backoff import get_max_backoff
 from celery_strategies.features import get_features
-from celery_strategies.partitions import open_partitions
 from celery_strategies.publishing.declarations import validate_wrappers
 from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE, validate_limits
 from celery_strategies.settings import POOLS, Settings
 from celery_strategies.sidecar.health import open_health_socket
 from celery_strategies.strategies import get_strategy_name
 from celery_strategies.system import validate_platform
+from celery_strategies.upstream import spawning
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
 from celery_strategies.worker.banner import extend_banner

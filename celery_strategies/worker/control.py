@@ -24,6 +24,7 @@ from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.models.ids import Target, normalize_tenant
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.queries import get_pause_end
+from celery_strategies.broker.partitions import PartitionStore, open_partitions
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
@@ -35,7 +36,6 @@ from celery_strategies.ipc.control_log import (
     SetEvents,
     UpdateTask,
 )
-from celery_strategies.partitions import PartitionStore, open_partitions
 from celery_strategies.publishing.hidden_jobs import get_known_queues
 from celery_strategies.publishing.limits import find_declared_rule, get_rate_limit
 from celery_strategies.settings import ALL_TENANTS, read_settings

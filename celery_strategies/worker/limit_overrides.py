@@ -12,9 +12,9 @@ from celery_strategies.broker.models import LimitId, QueueOptions
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.limits import Limit, get_limits, get_overall_options
 from celery_strategies.broker.operations.queries import get_queue_options, get_time
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.errors import invalid_setting
-from celery_strategies.partitions import PartitionStore
 from celery_strategies.publishing.limits import find_declared_rule
 from celery_strategies.settings import LimitRule, parse_limit_parts, read_settings
 from celery_strategies.utils import format_rate

@@ -22,8 +22,8 @@ from celery_strategies.publishing.parents import add_scopes_to_stock_worker
 from celery_strategies.publishing.tenant import get_header_specs
 from celery_strategies.settings import POOLS, Settings, load_settings
 from celery_strategies.settings.models import DEFAULT_PARTITION
-from celery_strategies.spawning import make_picklable
 from celery_strategies.upstream.app import consume_priorities
+from celery_strategies.upstream.spawning import make_picklable
 from celery_strategies.worker.banner import extend_banner
 from celery_strategies.worker.recorder import Recorder
 

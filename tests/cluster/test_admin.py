@@ -22,9 +22,9 @@ from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.connect import place_worker
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.limits import get_overrides
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.cluster.stores import copy_pauses, get_confining_options
 from celery_strategies.errors import ImproperlyConfigured
-from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import Settings
 from celery_strategies.stats.models import Usage, UsageByTenant
 from celery_strategies.web import create_app

@@ -23,8 +23,8 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from celery_strategies.broker.connection import ConnectFailed, RefusedError
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
+from celery_strategies.broker.partitions import open_partitions
 from celery_strategies.cluster import clients
-from celery_strategies.partitions import open_partitions
 from tests.broker.fleet import build_message, get_name
 from tests.cluster.project import add_tasks
 from tests.support.redis_cluster import PARTITIONS

@@ -9,7 +9,7 @@ from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.audit import AuditEntry, iter_changes
-from celery_strategies.partitions import PartitionStore
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.settings import ALL_TENANTS
 
 #: A snapshot reads at most this many entries.

@@ -52,9 +52,9 @@ from celery_strategies.broker.operations.workers import (
     count_slots,
     get_workers,
 )
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.deduplication.store import count_keys
 from celery_strategies.errors import truncate_line
-from celery_strategies.partitions import PartitionStore
 from celery_strategies.publishing.limits import find_declared_rule
 from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.settings import LimitRule, read_settings

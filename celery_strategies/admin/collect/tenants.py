@@ -18,7 +18,7 @@ from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.snapshot import Queue, Snapshot, TenantState, Wait
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
-from celery_strategies.partitions import PartitionStore
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.settings import read_settings_ignoring_conflicts
 from celery_strategies.stats.models import Usage, UsageByTenant
 

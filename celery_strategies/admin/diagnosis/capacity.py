@@ -26,9 +26,9 @@ from celery_strategies.admin.messages import MessageSummary, summarize_message
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.operations.workers import RegisteredWorker, RunningJob
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.checks.server import Poll
-from celery_strategies.partitions import PartitionStore
 from celery_strategies.stats.buckets import RESOLUTIONS
 from celery_strategies.stats.models import UsageByTenant
 from celery_strategies.stats.store import get_usage

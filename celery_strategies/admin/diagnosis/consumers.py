@@ -13,9 +13,9 @@ from celery_strategies.admin.formatting import (
     format_subjects,
 )
 from celery_strategies.admin.snapshot import Queue, Snapshot
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.checks.server import Poll
-from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import Settings
 
 

@@ -23,8 +23,8 @@ from celery_strategies.admin.formatting import (
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.constants import BROADCAST_PREFIX, DIRECT_QUEUE_SUFFIX
 from celery_strategies.broker.models.stats import BOUNDS
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.checks.registry import Finding, register
-from celery_strategies.partitions import PartitionStore
 from celery_strategies.publishing.limits import has_limits
 from celery_strategies.publishing.routes import get_task_queue
 from celery_strategies.settings import Settings

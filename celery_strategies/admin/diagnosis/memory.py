@@ -17,6 +17,7 @@ from celery_strategies.broker.constants import NEARLY_FULL
 from celery_strategies.broker.models import RecordState
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.checks.server import (
     CACHE_CAUTION,
@@ -25,7 +26,6 @@ from celery_strategies.checks.server import (
     Poll,
     get_memory_share,
 )
-from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings import read_settings_ignoring_conflicts
 
 #: The largest backlog of a nearly full server is named if all waiting jobs take this share of the used memory.

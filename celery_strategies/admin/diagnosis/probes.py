@@ -11,11 +11,11 @@ from kombu.exceptions import KombuError
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.broker.connection import ResponseError, is_out_of_memory
 from celery_strategies.broker.operations import diagnostics
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.broker.probe import UnsupportedServer, probe_server
 from celery_strategies.broker.refusals import describe_refusal
 from celery_strategies.checks.registry import Finding, register
 from celery_strategies.checks.server import OUT_OF_MEMORY
-from celery_strategies.partitions import PartitionStore
 
 
 @register("probe")

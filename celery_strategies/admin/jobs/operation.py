@@ -20,8 +20,8 @@ from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.broker.operations.browse import ListCursor
 from celery_strategies.broker.operations.editing import Edit, apply_edits, end_holds, split_edits
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.errors import StrategiesError
-from celery_strategies.partitions import PartitionStore
 
 logger = logging.getLogger(__name__)
 

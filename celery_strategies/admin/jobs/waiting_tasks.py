@@ -15,7 +15,7 @@ from celery_strategies.admin.messages import MessageSummary, summarize_message
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.operations.queries import JobList
-from celery_strategies.partitions import PartitionStore
+from celery_strategies.broker.partitions import PartitionStore
 
 #: With this many jobs, a task's share is rarely off by more than six percentage points.
 SAMPLE_SIZE = 300

@@ -19,9 +19,9 @@ from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.limits import get_overrides
 from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.workers import get_workers
+from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.errors import StrategiesError
 from celery_strategies.execution.cancellation import report_job
-from celery_strategies.partitions import PartitionStore
 from celery_strategies.settings.models import DEFAULT_PARTITION
 
 logger = logging.getLogger(__name__)
