@@ -36,14 +36,14 @@ from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.partitions import open_partitions
 from celery_strategies.broker.store import Store
-from celery_strategies.ipc.control_log import AddQueue
-from celery_strategies.ipc.notices import NoticeWriter
-from celery_strategies.ipc.shared import WorkerConfig
-from celery_strategies.ipc.table import Phase
+from celery_strategies.consumer.ipc.control_log import AddQueue
+from celery_strategies.consumer.ipc.notices import NoticeWriter
+from celery_strategies.consumer.ipc.shared import WorkerConfig
+from celery_strategies.consumer.ipc.table import Phase
+from celery_strategies.consumer.sidecar.context import SidecarConfig, SidecarContext
+from celery_strategies.consumer.sidecar.main import Sidecar
 from celery_strategies.publishing.batch import publish_batch
 from celery_strategies.settings.loader import RECOMMENDED
-from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
-from celery_strategies.sidecar.main import Sidecar
 from celery_strategies.stats.store import get_usage
 from tests.support.processes import get_cpu_time
 from tests.support.redis_cluster import PARTITIONS, RedisCluster

@@ -10,7 +10,7 @@ import pytest
 from kombu.utils.imports import symbol_by_name
 
 from celery_strategies.broker.scripts import PATHS, read_source
-from celery_strategies.features import FEATURES, Feature
+from celery_strategies.consumer.features import FEATURES, Feature
 from tests.support.waiting import wait_until
 
 
@@ -67,6 +67,6 @@ def test_a_feature_has_only_hooks_that_its_host_calls(name):
     ("host", "unwanted"), [("worker", "execution stats"), ("sidecar", "execution topics")]
 )
 def test_loading_the_features_imports_only_what_the_host_needs(host, unwanted):
-    code = f"import sys, celery_strategies.features as f; f.get_features({host!r}); print(*sys.modules)"
+    code = f"import sys, celery_strategies.consumer.features as f; f.get_features({host!r}); print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert not {f"celery_strategies.{name}" for name in unwanted.split()} & set(loaded)

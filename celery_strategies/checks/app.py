@@ -14,9 +14,9 @@ from celery.utils.imports import symbol_by_name
 from packaging.specifiers import SpecifierSet
 
 from celery_strategies.checks.registry import Finding, register
+from celery_strategies.consumer.features import get_features
 from celery_strategies.execution.coroutines import has_async_function, is_awaited_by_worker
 from celery_strategies.execution.tasks import has_custom_strategy
-from celery_strategies.features import get_features
 from celery_strategies.publishing.signatures import check_task
 from celery_strategies.settings import Settings
 

@@ -10,7 +10,6 @@ from typing import TextIO
 import click
 from click.core import ParameterSource
 
-from celery_strategies import features
 from celery_strategies.admin import Client
 from celery_strategies.admin.diagnosis.doctor import Checker
 from celery_strategies.admin.formatting import (
@@ -38,6 +37,7 @@ from celery_strategies.cli.output import (
     show_progress,
 )
 from celery_strategies.cli.serializers import serialize_finding
+from celery_strategies.consumer import features
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError, suggest_name
 from celery_strategies.settings import Settings, load_settings
 from celery_strategies.settings.loader import DEFAULTS_KEY, RECOMMENDED, find_configured

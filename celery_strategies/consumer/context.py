@@ -15,22 +15,26 @@ from functools import partial
 from kombu import Connection
 from kombu.utils.compat import detect_environment
 
-from celery_strategies import features
 from celery_strategies.broker.connect import REPLY_TIMEOUT, Broker, split_failover_list
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.broker.probe import probe_server
 from celery_strategies.broker.store import Store
-from celery_strategies.ipc.control_log import AddQueue, RemoveQueue
-from celery_strategies.ipc.credentials import CredentialRelay
-from celery_strategies.ipc.dormancy import DORMANT_THREAD_INTERVAL
-from celery_strategies.ipc.shared import SharedState, WorkerConfig
+from celery_strategies.consumer import features
+from celery_strategies.consumer.ipc.control_log import AddQueue, RemoveQueue
+from celery_strategies.consumer.ipc.credentials import CredentialRelay
+from celery_strategies.consumer.ipc.dormancy import DORMANT_THREAD_INTERVAL
+from celery_strategies.consumer.ipc.shared import SharedState, WorkerConfig
+from celery_strategies.consumer.sidecar.context import SidecarConfig
+from celery_strategies.consumer.sidecar.heartbeat import send_heartbeat
+from celery_strategies.consumer.sidecar.process import SidecarProcess
+from celery_strategies.consumer.system import (
+    create_anonymous_file,
+    start_native_thread,
+    wait_readable,
+)
 from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL, Settings, WorkerPlacement
-from celery_strategies.sidecar.context import SidecarConfig
-from celery_strategies.sidecar.heartbeat import send_heartbeat
-from celery_strategies.sidecar.process import SidecarProcess
 from celery_strategies.strategies import get_strategy_name
-from celery_strategies.system import create_anonymous_file, start_native_thread, wait_readable
 from celery_strategies.version import __version__
 
 logger = logging.getLogger(__name__)

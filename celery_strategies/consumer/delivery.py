@@ -25,6 +25,7 @@ from celery_strategies.broker.models import (
     decode_envelope,
 )
 from celery_strategies.broker.models.stats import OutcomeKind, encode_stats_entry
+from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.outcomes import (
     Aborted,
     Discarded,
@@ -35,7 +36,6 @@ from celery_strategies.consumer.outcomes import (
     postpone,
 )
 from celery_strategies.consumer.slot import Slot
-from celery_strategies.ipc.table import Phase
 
 #: Seconds by which a suspect job is postponed while its worker runs another suspect.
 SUSPECT_DELAY = 1

@@ -42,6 +42,9 @@ from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.delivery import Delivery, get_delivery
+from celery_strategies.consumer.ipc.control_log import ControlCommand
+from celery_strategies.consumer.ipc.shared import ERROR_LOG_INTERVAL
+from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.locks import ConsumerLocks
 from celery_strategies.consumer.outcomes import Aborted, Failed, Finished, Lost, Outcome, Requeued
 from celery_strategies.consumer.queues import (
@@ -50,18 +53,15 @@ from celery_strategies.consumer.queues import (
     validate_strategy,
 )
 from celery_strategies.consumer.slot import Slot
+from celery_strategies.consumer.system import validate_platform
 from celery_strategies.errors import (
     ImproperlyConfigured,
     StrategiesError,
     invalid_setting,
     truncate_line,
 )
-from celery_strategies.ipc.control_log import ControlCommand
-from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL
-from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import CONSUMER_ATTRIBUTES, load_settings
 from celery_strategies.strategies import Strategy, call_custom_strategy
-from celery_strategies.system import validate_platform
 from celery_strategies.upstream.broker import run_callbacks
 
 logger = logging.getLogger(__name__)

@@ -19,7 +19,7 @@ from celery_strategies.broker.models import DeliveryTag, QueueSpec, Reservation
 from celery_strategies.broker.pool import SPARE_SECONDS, StorePool, is_short
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import SlotContext
-from celery_strategies.ipc.table import Phase
+from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.strategies import Strategy
 
 T = TypeVar("T")

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from celery import Celery
 
+from celery_strategies.consumer.features import Feature
 from celery_strategies.deduplication import declarations
-from celery_strategies.features import Feature
 from celery_strategies.settings import Settings
 
 if TYPE_CHECKING:

@@ -36,6 +36,8 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.delivery import Delivery
+from celery_strategies.consumer.features import get_features
+from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.outcomes import (
     Aborted,
     BackedOff,
@@ -73,8 +75,6 @@ from celery_strategies.execution.hooks import RunHooks
 from celery_strategies.execution.redaction import redact_repr
 from celery_strategies.execution.shield import shielded
 from celery_strategies.execution.states import CancelState, Progress, TraceResult
-from celery_strategies.features import get_features
-from celery_strategies.ipc.table import Phase
 from celery_strategies.publishing.backlog_limit import begin_run, end_run
 from celery_strategies.publishing.parents import RunningJob
 from celery_strategies.upstream import worker as upstream

@@ -12,7 +12,7 @@ from celery_strategies.broker.connection import ConnectFailed
 from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
-from celery_strategies.ipc.table import WorkerState
+from celery_strategies.consumer.ipc.table import WorkerState
 
 
 class SharedClock:

@@ -48,6 +48,14 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.delivery import get_delivery
+from celery_strategies.consumer.features import get_features
+from celery_strategies.consumer.ipc.control_log import (
+    ControlCommand,
+    RevokeStamps,
+    RevokeTasks,
+    SetEvents,
+    UpdateTask,
+)
 from celery_strategies.consumer.mixin import StrategyConsumerMixin
 from celery_strategies.consumer.outcomes import Aborted, Discarded, Scheduled
 from celery_strategies.consumer.slot import RETRY_DELAY, Slot
@@ -70,14 +78,6 @@ from celery_strategies.execution.message_checks import MessageChecker
 from celery_strategies.execution.requests import clear_expiry, get_task_fields, verify_body
 from celery_strategies.execution.states import TraceResult
 from celery_strategies.execution.tasks import has_custom_strategy, observe_task
-from celery_strategies.features import get_features
-from celery_strategies.ipc.control_log import (
-    ControlCommand,
-    RevokeStamps,
-    RevokeTasks,
-    SetEvents,
-    UpdateTask,
-)
 from celery_strategies.publishing.limits import get_job_limits, has_limits
 from celery_strategies.upstream import worker as upstream
 

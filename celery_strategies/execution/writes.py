@@ -38,12 +38,12 @@ from celery_strategies.broker.refusals import (
     describe_refusal,
     repeat_commands,
 )
+from celery_strategies.consumer.ipc.shared import ERROR_LOG_INTERVAL
 from celery_strategies.errors import MAX_QUOTED_LENGTH, truncate_line
 from celery_strategies.execution import coroutines
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery, held_delivery
 from celery_strategies.execution.states import Progress
-from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL
 from celery_strategies.publishing.backlog_limit import FAN_OUT_JOBS
 from celery_strategies.upstream.worker import wrap_clients
 from celery_strategies.utils import format_count

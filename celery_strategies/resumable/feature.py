@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from celery import Celery, Task
 
-from celery_strategies.features import Feature
+from celery_strategies.consumer.features import Feature
 from celery_strategies.settings import Settings
 
 if TYPE_CHECKING:

@@ -30,6 +30,7 @@ from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, DUE_AT_PROPE
 from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, Envelope, encode_properties
 from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.broker.store import Store
+from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.outcomes import (
     Aborted,
     Ending,
@@ -55,7 +56,6 @@ from celery_strategies.execution.hooks import RunHooks
 from celery_strategies.execution.shield import shielded
 from celery_strategies.execution.states import CancelState, Progress, TraceResult
 from celery_strategies.execution.tasks import wrap_once
-from celery_strategies.ipc.table import Phase
 from celery_strategies.publishing.backlog_limit import get_run
 from celery_strategies.resumable.checkpointer import NO_STATE, Checkpointer, Loop
 from celery_strategies.resumable.models import Checkpoint, Competition, Verdict

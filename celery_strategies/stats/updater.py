@@ -11,9 +11,9 @@ from typing import Any
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
 from celery_strategies.broker.models import HeartbeatReply, is_broadcast_queue
 from celery_strategies.broker.store import Store
-from celery_strategies.features import Duty, Feature
-from celery_strategies.ipc.runs import Expiry
-from celery_strategies.ipc.shared import SharedState
+from celery_strategies.consumer.features import Duty, Feature
+from celery_strategies.consumer.ipc.runs import Expiry
+from celery_strategies.consumer.ipc.shared import SharedState
 from celery_strategies.stats.models import Usage, UsageByTenant, WorkerUsage
 from celery_strategies.stats.store import (
     compact_log,

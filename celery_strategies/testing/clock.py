@@ -18,7 +18,7 @@ from celery_strategies.broker.connection import RedisConnection
 from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.scripts import Script, load_library, load_script
 from celery_strategies.broker.store import base
-from celery_strategies.ipc import runs
+from celery_strategies.consumer.ipc import runs
 
 #: The Unix time in microseconds. Each script adds one, because the time of a fetch identifies its delivery.
 KEY = "test clock"

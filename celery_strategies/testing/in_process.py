@@ -20,21 +20,21 @@ from celery.worker import state
 from celery.worker.consumer import Consumer
 from kombu.serialization import prepare_accept_content
 
-from celery_strategies import features
 from celery_strategies.broker.connect import place_worker
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import StorePool
+from celery_strategies.consumer import features
 from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.locks import ConsumerLocks
+from celery_strategies.consumer.sidecar.context import SidecarConfig, SidecarContext
+from celery_strategies.consumer.sidecar.main import Sidecar
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution.delivery import TaskDelivery, TimeLimits
 from celery_strategies.execution.failures import get_private_tasks
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.runner import TaskConsumer, TaskRunner
-from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import load_settings
-from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
-from celery_strategies.sidecar.main import Sidecar
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
 from celery_strategies.worker.queue_declarer import QueueDeclarer
 

@@ -12,13 +12,13 @@ from kombu.transport.virtual.base import Message
 
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.broker.models import Reservation, decode_envelope
+from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.outcomes import Aborted, Outcome
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.errors import StrategiesError
 from celery_strategies.execution.delivery import TaskDelivery, Trace
 from celery_strategies.execution.failures import is_expected
 from celery_strategies.execution.states import TraceResult
-from celery_strategies.ipc.table import Phase
 from celery_strategies.resumable.job import JobCheckpointer
 from celery_strategies.settings import Settings
 

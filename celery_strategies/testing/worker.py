@@ -22,9 +22,9 @@ from celery_strategies.admin.jobs.search import Search
 from celery_strategies.admin.snapshot import UNSTARTED_STATES
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.queues import is_broadcast
+from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution.coroutines import job_runner
-from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import read_settings
 from celery_strategies.testing import isolation
 from celery_strategies.testing.clock import Clock

@@ -7,7 +7,7 @@ from typing import Any
 from celery import Celery
 from kombu import Producer
 
-from celery_strategies.features import Feature
+from celery_strategies.consumer.features import Feature
 from celery_strategies.topics import get_handlers, get_subscriptions
 from celery_strategies.topics.store import SubscriptionStore
 

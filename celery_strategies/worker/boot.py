@@ -19,16 +19,16 @@ from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.partitions import open_partitions
 from celery_strategies.broker.probe import probe_server
 from celery_strategies.broker.scripts import import_key_modules
+from celery_strategies.consumer.features import get_features
 from celery_strategies.consumer.queues import validate_queue_names, validate_strategy
+from celery_strategies.consumer.sidecar.health import open_health_socket
+from celery_strategies.consumer.system import validate_platform
 from celery_strategies.errors import describe_missing_extra, invalid_setting
 from celery_strategies.execution.backoff import get_max_backoff
-from celery_strategies.features import get_features
 from celery_strategies.publishing.declarations import validate_wrappers
 from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE, validate_limits
 from celery_strategies.settings import POOLS, Settings
-from celery_strategies.sidecar.health import open_health_socket
 from celery_strategies.strategies import get_strategy_name
-from celery_strategies.system import validate_platform
 from celery_strategies.upstream import spawning
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.autoscaler import BacklogAutoscaler

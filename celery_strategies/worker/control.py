@@ -26,16 +26,16 @@ from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.queries import get_pause_end
 from celery_strategies.broker.partitions import PartitionStore, open_partitions
 from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.consumer.queues import validate_queue_names
-from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
-from celery_strategies.execution.cancellation import end_later_steps
-from celery_strategies.ipc.control_log import (
+from celery_strategies.consumer.ipc.control_log import (
     ControlCommand,
     RevokeStamps,
     RevokeTasks,
     SetEvents,
     UpdateTask,
 )
+from celery_strategies.consumer.queues import validate_queue_names
+from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
+from celery_strategies.execution.cancellation import end_later_steps
 from celery_strategies.publishing.hidden_jobs import get_known_queues
 from celery_strategies.publishing.limits import find_declared_rule, get_rate_limit
 from celery_strategies.settings import ALL_TENANTS, read_settings

@@ -15,7 +15,7 @@ from kombu import Connection
 
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.refusals import describe_refusal
-from celery_strategies.ipc.table import WorkerState
+from celery_strategies.consumer.ipc.table import WorkerState
 
 #: Seconds after a failed attempt from which a heartbeat shows that Redis is back.
 MIN_RETRY_INTERVAL = 0.4

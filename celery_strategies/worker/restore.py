@@ -15,7 +15,7 @@ from kombu import Queue
 
 from celery_strategies.broker.connect import REPLY_TIMEOUT, get_routing_broker
 from celery_strategies.broker.queues import is_broadcast
-from celery_strategies.features import get_features
+from celery_strategies.consumer.features import get_features
 from celery_strategies.worker.queue_declarer import declare_queue
 
 logger = get_logger(__name__)

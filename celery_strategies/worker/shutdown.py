@@ -25,8 +25,8 @@ from kombu import Connection, Consumer
 from celery_strategies.broker.connect import REPLY_TIMEOUT, get_routing_broker
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.ipc.dormancy import get_interval
-from celery_strategies.ipc.table import WorkerState
+from celery_strategies.consumer.ipc.dormancy import get_interval
+from celery_strategies.consumer.ipc.table import WorkerState
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.control import REVOKE_COMMANDS
 

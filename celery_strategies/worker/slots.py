@@ -19,8 +19,8 @@ from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.broker.idle_connections import close_unused_connections, watch_publisher
 from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.ipc.dormancy import get_interval
-from celery_strategies.ipc.table import WorkerState
+from celery_strategies.consumer.ipc.dormancy import get_interval
+from celery_strategies.consumer.ipc.table import WorkerState
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.utils import override_item
 from celery_strategies.worker.control import (

@@ -13,8 +13,8 @@ from celery_strategies.admin.diagnosis.doctor import run_checks
 from celery_strategies.broker.constants import REVOKE_TTL
 from celery_strategies.broker.models import LimitId, QueueSpec, TaskLimit
 from celery_strategies.broker.models.ids import Target
+from celery_strategies.consumer.sidecar.evictions import EvictionMonitor
 from celery_strategies.settings import LimitRule
-from celery_strategies.sidecar.evictions import EvictionMonitor
 from tests.broker.fleet import FAIR, KEYS, Fleet
 from tests.support.waiting import wait_until
 

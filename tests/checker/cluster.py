@@ -138,7 +138,9 @@ class Cluster:
         """Return a worker's ``main`` process, its ``sidecar``, a ``child`` (preferably busy) or its ``container``."""
         family = [pid for pid, root in self.monitor.find_processes().items() if root == worker.pid]
         commands = {pid: read_proc(f"{pid}/cmdline") for pid in family if pid != worker.pid}
-        sidecars = [pid for pid in commands if b"celery_strategies.sidecar" in commands[pid]]
+        sidecars = [
+            pid for pid in commands if b"celery_strategies.consumer.sidecar" in commands[pid]
+        ]
         children = [pid for pid in commands if commands[pid] and pid not in sidecars]
         children.sort(key=lambda pid: pid not in worker.running.values())
         main = [pid for pid in family if pid == worker.pid]

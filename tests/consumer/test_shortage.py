@@ -7,8 +7,8 @@ import time
 import pytest
 
 from celery_strategies.broker.pool import StorePool
+from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.slot import Slot
-from celery_strategies.ipc.table import Phase
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from kombu.transport.virtual.base import Base64
 
 from celery_strategies.broker.connection import ConnectFailed
-from celery_strategies.ipc.control_log import SetEvents
+from celery_strategies.consumer.ipc.control_log import SetEvents
 from tests.support.waiting import wait_until
 
 JOBS = 300

@@ -38,7 +38,7 @@ def get_sidecar_pids(worker: Worker) -> list[int]:
     pids = []
     for pid in worker.processes():
         with suppress(psutil.Error):  # The process has exited since it was listed.
-            if "celery_strategies.sidecar" in " ".join(psutil.Process(pid).cmdline()):
+            if "celery_strategies.consumer.sidecar" in " ".join(psutil.Process(pid).cmdline()):
                 pids.append(pid)
     return pids
 

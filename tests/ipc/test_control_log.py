@@ -5,16 +5,16 @@ from __future__ import annotations
 import os
 
 from celery_strategies.broker.models import QueueOptions, QueueSpec
-from celery_strategies.ipc import control_log
-from celery_strategies.ipc.control_log import (
+from celery_strategies.consumer.ipc import control_log
+from celery_strategies.consumer.ipc.control_log import (
     AddQueue,
     ControlLog,
     RemoveQueue,
     RevokeTasks,
     SetEvents,
 )
-from celery_strategies.ipc.table import SlotTable
-from celery_strategies.system import create_anonymous_file
+from celery_strategies.consumer.ipc.table import SlotTable
+from celery_strategies.consumer.system import create_anonymous_file
 
 
 def test_compaction_keeps_the_queues_the_latest_settings_and_the_newest_revokes(monkeypatch):

@@ -10,9 +10,9 @@ import pytest
 from kombu import Connection
 
 from celery_strategies.broker.connect import Broker, Credentials
-from celery_strategies.ipc import credentials
-from celery_strategies.ipc.table import WorkerState
-from celery_strategies.system import create_anonymous_file
+from celery_strategies.consumer.ipc import credentials
+from celery_strategies.consumer.ipc.table import WorkerState
+from celery_strategies.consumer.system import create_anonymous_file
 from tests.support.waiting import wait_until
 
 

@@ -7,7 +7,12 @@ import os
 
 import pytest
 
-from celery_strategies.ipc.notices import MAX_BUFFERED_BYTES, LogNotice, NoticeReader, NoticeWriter
+from celery_strategies.consumer.ipc.notices import (
+    MAX_BUFFERED_BYTES,
+    LogNotice,
+    NoticeReader,
+    NoticeWriter,
+)
 
 
 @pytest.fixture

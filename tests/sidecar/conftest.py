@@ -8,9 +8,9 @@ import pytest
 
 from celery_strategies.broker.store.base import BaseStore
 from celery_strategies.consumer import slot
-from celery_strategies.ipc import dormancy
-from celery_strategies.ipc.table import Phase
-from celery_strategies.sidecar import main, recoverer, waker
+from celery_strategies.consumer.ipc import dormancy
+from celery_strategies.consumer.ipc.table import Phase
+from celery_strategies.consumer.sidecar import main, recoverer, waker
 
 
 class IdleWorker:

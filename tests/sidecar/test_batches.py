@@ -9,12 +9,12 @@ import pytest
 from kombu import Connection
 
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
-from celery_strategies.ipc.control_log import AddQueue
-from celery_strategies.ipc.notices import NoticeWriter
-from celery_strategies.ipc.shared import WorkerConfig
+from celery_strategies.consumer.ipc.control_log import AddQueue
+from celery_strategies.consumer.ipc.notices import NoticeWriter
+from celery_strategies.consumer.ipc.shared import WorkerConfig
+from celery_strategies.consumer.sidecar.context import SidecarConfig, SidecarContext
+from celery_strategies.consumer.sidecar.main import Sidecar
 from celery_strategies.settings import LimitRule
-from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
-from celery_strategies.sidecar.main import Sidecar
 from tests.broker.fleet import FAIR, Fleet
 from tests.support.waiting import wait_until
 

@@ -9,7 +9,7 @@ from redis import ResponseError
 
 from celery_strategies import debounce
 from celery_strategies.broker.markers import MarkerConnection
-from celery_strategies.sidecar import main
+from celery_strategies.consumer.sidecar import main
 
 
 @pytest.mark.parametrize("acks_late", [False, True])

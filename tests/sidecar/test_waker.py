@@ -6,7 +6,7 @@ import pytest
 from redis import Redis
 
 from celery_strategies.broker.models import Marker
-from celery_strategies.sidecar import waker
+from celery_strategies.consumer.sidecar import waker
 
 with_and_without_tenants = pytest.mark.parametrize("fair_share", [None, True])
 

@@ -15,7 +15,7 @@ from celery_strategies.admin import Client
 from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.ipc import runs
+from celery_strategies.consumer.ipc import runs
 from celery_strategies.stats import updater
 from celery_strategies.stats.buckets import Bucket
 from celery_strategies.stats.models import Usage, UsageByTenant

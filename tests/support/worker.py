@@ -18,7 +18,7 @@ from kombu.exceptions import OperationalError
 from kombu.pidbox import Mailbox
 from redis import RedisError
 
-from celery_strategies.ipc.table import Phase, SlotTable
+from celery_strategies.consumer.ipc.table import Phase, SlotTable
 from tests.support.processes import ProcessTree
 from tests.support.waiting import wait_for_exit, wait_until
 

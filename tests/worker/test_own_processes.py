@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from celery_strategies.sidecar.process import MAX_FAILED_STARTS
+from celery_strategies.consumer.sidecar.process import MAX_FAILED_STARTS
 from tests.faults.conftest import get_sidecar_pids
 from tests.support.waiting import wait_until
 from tests.support.worker import PYTHONPATH, ROOT
@@ -24,7 +24,7 @@ sys.path.insert(0, str(pathlib.Path("apps").resolve()))
 sys.path.append(pathlib.Path("elsewhere"))
 """
 #: Breaks the sidecar alone.
-SITE_WITHOUT_SIDECAR = "import sys; sys.modules['celery_strategies.sidecar.main'] = None"
+SITE_WITHOUT_SIDECAR = "import sys; sys.modules['celery_strategies.consumer.sidecar.main'] = None"
 PROJECT_WITH_THREADS = """
 import threading
 from tests.support.project import app, write

@@ -14,8 +14,8 @@ from billiard.common import TERM_SIGNAL
 from billiard.process import BaseProcess
 from celery.utils.log import get_logger
 
+from celery_strategies.consumer.ipc.table import Phase, SlotTable
 from celery_strategies.execution.requests import DetachedJob
-from celery_strategies.ipc.table import Phase, SlotTable
 
 logger = get_logger(__name__)
 

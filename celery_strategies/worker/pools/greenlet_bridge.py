@@ -18,7 +18,7 @@ from greenlet import getcurrent, greenlet
 from celery_strategies.broker.connection import AbstractConnection, RedisConnection, Reply
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.store import Store
-from celery_strategies.ipc.wakeup import WakeupPipe
+from celery_strategies.consumer.ipc.wakeup import WakeupPipe
 from celery_strategies.upstream import broker as upstream
 
 T = TypeVar("T")

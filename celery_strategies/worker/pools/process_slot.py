@@ -29,6 +29,8 @@ from kombu.asynchronous import set_event_loop
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
+from celery_strategies.consumer.ipc.shared import WorkerConfig
+from celery_strategies.consumer.ipc.table import WorkerState
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import coroutines
 from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, Trace
@@ -37,8 +39,6 @@ from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.runner import TaskConsumer, TaskRunner
 from celery_strategies.execution.shield import defer
 from celery_strategies.execution.states import Progress, TraceResult
-from celery_strategies.ipc.shared import WorkerConfig
-from celery_strategies.ipc.table import WorkerState
 from celery_strategies.settings import load_settings
 from celery_strategies.upstream import patches
 from celery_strategies.upstream import worker as upstream

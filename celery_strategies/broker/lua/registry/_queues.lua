@@ -87,7 +87,7 @@ function queues.keeps_order(options, tenant)
 end
 
 -- Give a marker (Marker in `models`) to the idle worker of a queue that has waited longest, or else to the next one
--- that becomes idle. sidecar/waker.py has the rules.
+-- that becomes idle. consumer/sidecar/waker.py has the rules.
 function queues.set_marker(queue, marker)
   call('ZADD', keys.marker(queue), call('INCR', keys.last_marker(queue)), marker)
 end

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import time
 
-from celery_strategies.ipc.table import SlotTable, WorkerState
-from celery_strategies.ipc.wakeup import WakeupPipe
+from celery_strategies.consumer.ipc.table import SlotTable, WorkerState
+from celery_strategies.consumer.ipc.wakeup import WakeupPipe
 
 #: Seconds without activity after which a worker may become dormant.
 DORMANCY_DELAY = 2

@@ -19,7 +19,7 @@ from collections.abc import Collection
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.markers import MarkerConnection
 from celery_strategies.broker.models import HeartbeatReply, Marker, QueueSpec
-from celery_strategies.sidecar.context import SidecarContext
+from celery_strategies.consumer.sidecar.context import SidecarContext
 
 #: Seconds after which a worker whose woken slot has not fetched, such as a suspended one, gives up its turns.
 FETCH_TIMEOUT = 0.5

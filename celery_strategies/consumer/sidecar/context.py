@@ -9,9 +9,9 @@ from kombu import Connection
 
 from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.models import QueueSpec
-from celery_strategies.ipc.credentials import CredentialRelay
-from celery_strategies.ipc.notices import NoticeWriter
-from celery_strategies.ipc.shared import SharedState, WorkerConfig
+from celery_strategies.consumer.ipc.credentials import CredentialRelay
+from celery_strategies.consumer.ipc.notices import NoticeWriter
+from celery_strategies.consumer.ipc.shared import SharedState, WorkerConfig
 
 
 @dataclass(frozen=True)

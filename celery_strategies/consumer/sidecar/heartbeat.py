@@ -9,11 +9,11 @@ from dataclasses import replace
 
 from celery_strategies.broker.models import HeartbeatReply, LockState, QueueOptions
 from celery_strategies.broker.store import Store
-from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL, WorkerConfig
-from celery_strategies.ipc.table import Phase, SlotTable
+from celery_strategies.consumer.ipc.shared import ERROR_LOG_INTERVAL, WorkerConfig
+from celery_strategies.consumer.ipc.table import Phase, SlotTable
+from celery_strategies.consumer.sidecar.context import SidecarContext
+from celery_strategies.consumer.system import get_process_state, is_process_active
 from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL
-from celery_strategies.sidecar.context import SidecarContext
-from celery_strategies.system import get_process_state, is_process_active
 
 logger = logging.getLogger(__name__)
 

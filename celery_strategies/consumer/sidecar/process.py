@@ -15,11 +15,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from celery_strategies.broker.models import LockState
+from celery_strategies.consumer.ipc.notices import LogNotice, NoticeReader
+from celery_strategies.consumer.ipc.table import WorkerState
+from celery_strategies.consumer.sidecar.context import SidecarConfig
+from celery_strategies.consumer.system import create_anonymous_file
 from celery_strategies.errors import truncate_line
-from celery_strategies.ipc.notices import LogNotice, NoticeReader
-from celery_strategies.ipc.table import WorkerState
-from celery_strategies.sidecar.context import SidecarConfig
-from celery_strategies.system import create_anonymous_file
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ PROGRAM = f"""\
 import os, sys
 sys.path[:0] = os.environ.pop("{PATH_VARIABLE}").split(os.pathsep)
 try:
-    from celery_strategies.sidecar.main import main
+    from celery_strategies.consumer.sidecar.main import main
     main()
 except Exception as error:
     print(type(error).__name__ + ":", error)

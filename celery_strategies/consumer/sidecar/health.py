@@ -9,9 +9,9 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from celery_strategies.consumer.ipc.shared import SharedState
+from celery_strategies.consumer.system import get_process_state
 from celery_strategies.errors import invalid_setting
-from celery_strategies.ipc.shared import SharedState
-from celery_strategies.system import get_process_state
 from celery_strategies_plugins.health import ask
 
 #: Seconds without a slot that works or answers, after which a worker needs a restart. Outages of Redis do not count.

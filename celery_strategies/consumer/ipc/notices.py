@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
 from celery_strategies.broker.models import LockState
-from celery_strategies.ipc.files import decode_frames, encode_frame, read_nowait
+from celery_strategies.consumer.ipc.files import decode_frames, encode_frame, read_nowait
 
 #: The size at which the sidecar's buffer stops accepting notices, because the main process is not reading.
 MAX_BUFFERED_BYTES = 1 << 20

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
 from celery_strategies.broker.models import RecoveredJobs
-from celery_strategies.sidecar.context import SidecarContext
+from celery_strategies.consumer.sidecar.context import SidecarContext
 
 logger = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 
 from celery_strategies.broker.connect import Credentials
-from celery_strategies.ipc.table import WorkerState
+from celery_strategies.consumer.ipc.table import WorkerState
 
 logger = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from celery_strategies.broker.models import Envelope, HeartbeatReply
     from celery_strategies.broker.store import Store
-    from celery_strategies.ipc.shared import SharedState
+    from celery_strategies.consumer.ipc.shared import SharedState
     from celery_strategies.settings import Settings
 
 #: A feature of the sidecar has only ``create_duties``, so that the sidecar need not load the others.

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple, TypeAlias
 
 from celery_strategies.broker.models import QueueOptions, QueueSpec
-from celery_strategies.ipc.files import decode_frames, encode_frame
-from celery_strategies.ipc.table import SlotTable
+from celery_strategies.consumer.ipc.files import decode_frames, encode_frame
+from celery_strategies.consumer.ipc.table import SlotTable
 
 #: The log is compacted whenever it has grown by this many bytes.
 COMPACTION_INTERVAL = 1 << 22

@@ -21,8 +21,8 @@ from typing import NamedTuple
 from celery_strategies.broker.constants import MAX_TENANT_NAME_BYTES
 from celery_strategies.broker.models import Reservation, is_broadcast_queue
 from celery_strategies.broker.models.stats import parse_stats_entry
-from celery_strategies.ipc.table import MAX_RUN_SIZE, SlotTable
-from celery_strategies.system import create_anonymous_file
+from celery_strategies.consumer.ipc.table import MAX_RUN_SIZE, SlotTable
+from celery_strategies.consumer.system import create_anonymous_file
 from celery_strategies.utils import encode_prefix
 
 EXPIRY_PREFIX = b"expired "

@@ -7,8 +7,8 @@ import threading
 import time
 from contextlib import suppress
 
-from celery_strategies.ipc.files import read_nowait
-from celery_strategies.system import ExclusiveWaiter, wait_readable
+from celery_strategies.consumer.ipc.files import read_nowait
+from celery_strategies.consumer.system import ExclusiveWaiter, wait_readable
 
 
 class WakeupPipe:

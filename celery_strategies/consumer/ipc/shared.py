@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 
 from celery_strategies.broker.connection import ConnectFailed, ResponseError
 from celery_strategies.broker.models import WorkerInfo
-from celery_strategies.ipc.control_log import ControlLog
-from celery_strategies.ipc.dormancy import Dormancy
-from celery_strategies.ipc.runs import RunLog, create_run_files
-from celery_strategies.ipc.table import SlotTable
-from celery_strategies.ipc.wakeup import WakeupPipe
+from celery_strategies.consumer.ipc.control_log import ControlLog
+from celery_strategies.consumer.ipc.dormancy import Dormancy
+from celery_strategies.consumer.ipc.runs import RunLog, create_run_files
+from celery_strategies.consumer.ipc.table import SlotTable
+from celery_strategies.consumer.ipc.wakeup import WakeupPipe
+from celery_strategies.consumer.system import create_anonymous_file
 from celery_strategies.settings import WorkerPlacement
-from celery_strategies.system import create_anonymous_file
 
 logger = logging.getLogger(__name__)
 

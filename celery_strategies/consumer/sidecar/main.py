@@ -13,7 +13,6 @@ import time
 from collections.abc import Hashable, Iterator
 from contextlib import suppress
 
-from celery_strategies import features
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, is_read_only
 from celery_strategies.broker.models import (
     STARVATION_REMEDY,
@@ -22,16 +21,17 @@ from celery_strategies.broker.models import (
     QueueSpec,
 )
 from celery_strategies.broker.sentinel import watch_sentinels
-from celery_strategies.ipc.control_log import AddQueue, ControlCommand, RemoveQueue
-from celery_strategies.ipc.notices import LogNotice, NoticeWriter
-from celery_strategies.sidecar.context import SidecarContext
-from celery_strategies.sidecar.evictions import EvictionMonitor
-from celery_strategies.sidecar.health import answer_probes
-from celery_strategies.sidecar.heartbeat import Heartbeat
-from celery_strategies.sidecar.recoverer import Recoverer
-from celery_strategies.sidecar.waker import Waker
+from celery_strategies.consumer import features
+from celery_strategies.consumer.ipc.control_log import AddQueue, ControlCommand, RemoveQueue
+from celery_strategies.consumer.ipc.notices import LogNotice, NoticeWriter
+from celery_strategies.consumer.sidecar.context import SidecarContext
+from celery_strategies.consumer.sidecar.evictions import EvictionMonitor
+from celery_strategies.consumer.sidecar.health import answer_probes
+from celery_strategies.consumer.sidecar.heartbeat import Heartbeat
+from celery_strategies.consumer.sidecar.recoverer import Recoverer
+from celery_strategies.consumer.sidecar.waker import Waker
+from celery_strategies.consumer.system import open_exit_notifier, wait_readable
 from celery_strategies.strategies import find_outranking
-from celery_strategies.system import open_exit_notifier, wait_readable
 
 logger = logging.getLogger(__name__)
 
