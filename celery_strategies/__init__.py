@@ -41,12 +41,12 @@ from celery_strategies.version import __version__
 if TYPE_CHECKING:
     from celery_strategies.admin import Backlog, Client, JobSelector, JobState
     from celery_strategies.consumer.mixin import StrategyConsumerMixin
-    from celery_strategies.execution.backoff import Backoff
-    from celery_strategies.execution.coroutines import lifespan
-    from celery_strategies.execution.costs import settle_cost
-    from celery_strategies.execution.current import fencing_token
     from celery_strategies.resumable.checkpoints import checkpoint, last_checkpoint
     from celery_strategies.resumable.loops import checkpointed
+    from celery_strategies.worker.execution.backoff import Backoff
+    from celery_strategies.worker.execution.coroutines import lifespan
+    from celery_strategies.worker.execution.costs import settle_cost
+    from celery_strategies.worker.execution.current import fencing_token
 
 __all__ = (
     "NO_TENANT",
@@ -92,14 +92,14 @@ _LAZY_IMPORTS = {
     "Client": "celery_strategies.admin",
     "JobSelector": "celery_strategies.admin",
     "JobState": "celery_strategies.admin",
-    "Backoff": "celery_strategies.execution.backoff",
+    "Backoff": "celery_strategies.worker.execution.backoff",
     "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
     "checkpoint": "celery_strategies.resumable.checkpoints",
     "checkpointed": "celery_strategies.resumable.loops",
     "last_checkpoint": "celery_strategies.resumable.checkpoints",
-    "lifespan": "celery_strategies.execution.coroutines",
-    "settle_cost": "celery_strategies.execution.costs",
-    "fencing_token": "celery_strategies.execution.current",
+    "lifespan": "celery_strategies.worker.execution.coroutines",
+    "settle_cost": "celery_strategies.worker.execution.costs",
+    "fencing_token": "celery_strategies.worker.execution.current",
 }
 
 

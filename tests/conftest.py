@@ -22,11 +22,11 @@ from redis import VERSION as REDIS_PY_VERSION
 from redis import Redis
 from redis.client import PubSub
 
-from celery_strategies import checks
 from celery_strategies.admin.diagnosis import doctor
 from celery_strategies.cli import strategies
 from celery_strategies.publishing import validation
 from celery_strategies.utils import override_item
+from celery_strategies.worker import checks
 from tests.support.clock import Clock
 from tests.support.in_process import InProcessWorker
 from tests.support.project import LOG, make_app

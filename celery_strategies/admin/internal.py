@@ -6,7 +6,6 @@ The commands and the dashboard import them from here, because they must not impo
 from celery_strategies.broker.models.ids import Target, normalize_tenant
 from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.workers import RegisteredWorker
-from celery_strategies.checks import Finding
 from celery_strategies.stats.buckets import RESOLUTIONS
 from celery_strategies.stats.models import (
     COUNTERS,
@@ -16,6 +15,7 @@ from celery_strategies.stats.models import (
     WorkerUsage,
     fill_backlogs,
 )
+from celery_strategies.worker.checks import Finding
 
 __all__ = [
     "COUNTERS",

@@ -11,7 +11,6 @@ from celery import Celery
 from kombu import Queue
 
 from celery_strategies.broker.partitions import PartitionStore
-from celery_strategies.checks import Finding
 from celery_strategies.cluster.nodes import CLUSTER_ERRORS, Address, Cluster, get_slot
 from celery_strategies.cluster.partitions import PartitionMap
 from celery_strategies.cluster.placement import validate_spread_queue
@@ -20,6 +19,7 @@ from celery_strategies.cluster.stores import ClusterPartitions
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import Settings
 from celery_strategies.settings.models import DEFAULT_PARTITION
+from celery_strategies.worker.checks import Finding
 
 
 def check_placement(

@@ -83,7 +83,7 @@ class Feature(Generic[DeliveryT, GateT]):
         """Prepare a worker that has no ``-P strategies``."""
 
     def get_gates(self) -> Iterable[GateT]:
-        """Return gates that follow those in ``execution/admission.py``."""
+        """Return gates that follow those in ``worker/execution/admission.py``."""
         return ()
 
     # For each job

@@ -12,8 +12,8 @@ from celery_strategies.deduplication import declarations
 from celery_strategies.settings import Settings
 
 if TYPE_CHECKING:
-    from celery_strategies.execution.admission import Gate
-    from celery_strategies.execution.delivery import TaskDelivery
+    from celery_strategies.worker.execution.admission import Gate
+    from celery_strategies.worker.execution.delivery import TaskDelivery
 
 
 class Deduplication(Feature["TaskDelivery", "Gate"]):

@@ -14,10 +14,10 @@ from celery_strategies.consumer.outcomes import Outcome, Throttled
 from celery_strategies.deduplication.models import AWAITED_HEADER, UniqueClaim
 from celery_strategies.deduplication.publisher import has_readable_results, has_result
 from celery_strategies.deduplication.store import await_result, start_unique
-from celery_strategies.execution.admission import Call
-from celery_strategies.execution.delivery import TaskDelivery
 from celery_strategies.settings import LimitRule
 from celery_strategies.upstream import worker as upstream
+from celery_strategies.worker.execution.admission import Call
+from celery_strategies.worker.execution.delivery import TaskDelivery
 
 logger = get_logger(__name__)
 

@@ -52,7 +52,7 @@ from celery_strategies.settings import Settings
 from celery_strategies.upstream.app import flush_batch, keep_connection_after, unwrap_app
 
 #: A *fan-out* is a run of a job that has published this many jobs by its own calls. The limit counts them for each
-#: backlog. A full Redis concerns all backlogs, so ``execution/writes.py`` counts them in total.
+#: backlog. A full Redis concerns all backlogs, so ``worker/execution/writes.py`` counts them in total.
 FAN_OUT_JOBS = 100
 #: A process publishes at most this share of the limit between two counts of a backlog.
 ALLOWANCE_SHARE = 0.01

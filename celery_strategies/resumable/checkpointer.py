@@ -14,12 +14,12 @@ from kombu.serialization import dumps, loads
 from kombu.utils.encoding import ensure_bytes
 
 from celery_strategies.errors import CheckpointError, truncate_line
-from celery_strategies.execution import django
-from celery_strategies.execution.coroutines import DONE
-from celery_strategies.execution.shield import shielded
 from celery_strategies.resumable.models import Checkpoint
 from celery_strategies.resumable.options import is_resumable
 from celery_strategies.upstream import worker as upstream
+from celery_strategies.worker.execution import django
+from celery_strategies.worker.execution.coroutines import DONE
+from celery_strategies.worker.execution.shield import shielded
 
 logger = get_logger(__name__)
 

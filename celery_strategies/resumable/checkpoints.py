@@ -8,15 +8,15 @@ from typing import Any
 from kombu.serialization import prepare_accept_content
 
 from celery_strategies.errors import CheckpointError
-from celery_strategies.execution.coroutines import direct_call
-from celery_strategies.execution.current import get_current_delivery
-from celery_strategies.execution.delivery import TaskDelivery
 from celery_strategies.resumable.checkpointer import Checkpointer
 from celery_strategies.resumable.job import get_job_checkpointer
 from celery_strategies.resumable.models import Checkpoint
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.upstream.app import task_stack
 from celery_strategies.utils import is_number
+from celery_strategies.worker.execution.coroutines import direct_call
+from celery_strategies.worker.execution.current import get_current_delivery
+from celery_strategies.worker.execution.delivery import TaskDelivery
 
 
 def checkpoint(state: object = ..., progress: float | None = None) -> Awaitable[None]:

@@ -12,8 +12,8 @@ from celery_strategies.settings import Settings
 
 if TYPE_CHECKING:
     from celery_strategies.broker.models import Envelope
-    from celery_strategies.execution.admission import Gate  # noqa: F401  # For the base class.
-    from celery_strategies.execution.delivery import TaskDelivery
+    from celery_strategies.worker.execution.admission import Gate  # noqa: F401  # For the base class.
+    from celery_strategies.worker.execution.delivery import TaskDelivery
 
 
 class ResumableJobs(Feature["TaskDelivery", "Gate"]):

@@ -47,15 +47,6 @@ from celery_strategies.errors import (
     JobInterrupted,
     JobYielded,
 )
-from celery_strategies.execution import coroutines
-from celery_strategies.execution.coroutines import DONE, Reply
-from celery_strategies.execution.current import get_current_delivery
-from celery_strategies.execution.delivery import TaskDelivery
-from celery_strategies.execution.failures import drop_tracebacks
-from celery_strategies.execution.hooks import RunHooks
-from celery_strategies.execution.shield import shielded
-from celery_strategies.execution.states import CancelState, Progress, TraceResult
-from celery_strategies.execution.tasks import wrap_once
 from celery_strategies.publishing.backlog_limit import get_run
 from celery_strategies.resumable.checkpointer import NO_STATE, Checkpointer, Loop
 from celery_strategies.resumable.models import Checkpoint, Competition, Verdict
@@ -63,6 +54,15 @@ from celery_strategies.resumable.options import get_checkpoint_timeout, get_time
 from celery_strategies.resumable.store import save_checkpoint, yield_job
 from celery_strategies.strategies import get_deciding_fact
 from celery_strategies.upstream import worker as upstream
+from celery_strategies.worker.execution import coroutines
+from celery_strategies.worker.execution.coroutines import DONE, Reply
+from celery_strategies.worker.execution.current import get_current_delivery
+from celery_strategies.worker.execution.delivery import TaskDelivery
+from celery_strategies.worker.execution.failures import drop_tracebacks
+from celery_strategies.worker.execution.hooks import RunHooks
+from celery_strategies.worker.execution.shield import shielded
+from celery_strategies.worker.execution.states import CancelState, Progress, TraceResult
+from celery_strategies.worker.execution.tasks import wrap_once
 
 logger = get_logger(__name__)
 

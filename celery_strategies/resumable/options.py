@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from celery import Celery, Task
 
 from celery_strategies.errors import BacklogFullError, invalid_setting
-from celery_strategies.execution.coroutines import has_async_function
 from celery_strategies.publishing.limits import has_lock
 from celery_strategies.settings import Settings, validate_time_slice
 from celery_strategies.utils import is_number, to_seconds
+from celery_strategies.worker.execution.coroutines import has_async_function
 
 
 def is_resumable(task: Task) -> bool:

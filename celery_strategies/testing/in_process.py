@@ -30,12 +30,12 @@ from celery_strategies.consumer.locks import ConsumerLocks
 from celery_strategies.consumer.sidecar.context import SidecarConfig, SidecarContext
 from celery_strategies.consumer.sidecar.main import Sidecar
 from celery_strategies.consumer.slot import Slot
-from celery_strategies.execution.delivery import TaskDelivery, TimeLimits
-from celery_strategies.execution.failures import get_private_tasks
-from celery_strategies.execution.overrides import override_app
-from celery_strategies.execution.runner import TaskConsumer, TaskRunner
 from celery_strategies.settings import load_settings
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
+from celery_strategies.worker.execution.delivery import TaskDelivery, TimeLimits
+from celery_strategies.worker.execution.failures import get_private_tasks
+from celery_strategies.worker.execution.overrides import override_app
+from celery_strategies.worker.execution.runner import TaskConsumer, TaskRunner
 from celery_strategies.worker.queue_declarer import QueueDeclarer
 
 

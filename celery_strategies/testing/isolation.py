@@ -10,10 +10,10 @@ from unittest.mock import patch
 
 from celery import Celery
 
-from celery_strategies.execution import django
-from celery_strategies.execution.coroutines import CoroutineJob, event_loop, run_blocking
 from celery_strategies.upstream.worker import ORIGINAL_RUN, TRACER
 from celery_strategies.utils import override_item
+from celery_strategies.worker.execution import django
+from celery_strategies.worker.execution.coroutines import CoroutineJob, event_loop, run_blocking
 
 #: What a remote control command can change in a task.
 CONTROLLED_ATTRIBUTES = ("rate_limit", "time_limit", "soft_time_limit")

@@ -16,11 +16,11 @@ from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.outcomes import Aborted, Outcome
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.errors import StrategiesError
-from celery_strategies.execution.delivery import TaskDelivery, Trace
-from celery_strategies.execution.failures import is_expected
-from celery_strategies.execution.states import TraceResult
 from celery_strategies.resumable.job import JobCheckpointer
 from celery_strategies.settings import Settings
+from celery_strategies.worker.execution.delivery import TaskDelivery, Trace
+from celery_strategies.worker.execution.failures import is_expected
+from celery_strategies.worker.execution.states import TraceResult
 
 
 @dataclass

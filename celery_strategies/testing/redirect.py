@@ -16,9 +16,9 @@ from kombu import pools
 
 from celery_strategies.admin.client import instances
 from celery_strategies.errors import StrategiesError
-from celery_strategies.execution.overrides import get_first_key
 from celery_strategies.upstream import app as upstream
 from celery_strategies.utils import override_item
+from celery_strategies.worker.execution.overrides import get_first_key
 
 #: Settings that describe the way to the real broker, and to the real result backend.
 BROKER_SETTINGS = ("transport", "use_ssl", "user", "password", "port", "vhost")

@@ -24,7 +24,6 @@ from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.slot import Slot
-from celery_strategies.execution.coroutines import job_runner
 from celery_strategies.settings import read_settings
 from celery_strategies.testing import isolation
 from celery_strategies.testing.clock import Clock
@@ -33,6 +32,7 @@ from celery_strategies.testing.jobs import Attempt, HeldDelivery, read_job
 from celery_strategies.testing.redirect import redirect_app
 from celery_strategies.testing.server import TemporaryRedis
 from celery_strategies.utils import to_seconds
+from celery_strategies.worker.execution.coroutines import job_runner
 
 T = TypeVar("T")
 

@@ -14,14 +14,14 @@ Registered through extension points:
 Overridden on single objects, which other apps do not see:
 
 * how the app of a worker, or of ``setup()``, is pickled (``upstream/spawning.py``);
-* a worker's app and result backends (``execution/overrides.py``, ``worker/pools/offload.py``, ``upstream/worker.py``);
-* its tasks and their request stacks (``execution/tasks.py``, ``execution/coroutines.py``, ``upstream/worker.py``).
+* a worker's app and result backends (``worker/execution/overrides.py``, ``worker/pools/offload.py``, ``upstream/worker.py``);
+* its tasks and their request stacks (``worker/execution/tasks.py``, ``worker/execution/coroutines.py``, ``upstream/worker.py``).
   ``__call__`` is replaced on a task's class, which another app in the worker's process could share;
 * the worker, its consumer, the app's ``amqp.Consumer``, and the handlers of remote control (``worker/boot.py``,
   ``worker/slots.py``, ``worker/control.py``);
 * the consumer's connection and its channels (``worker/reconnect.py``, ``worker/shutdown.py``,
   ``broker/full_redis.py``, ``upstream/worker.py``);
-* a worker's event dispatchers (``execution/events.py``), and single requests (``execution/failures.py``,
+* a worker's event dispatchers (``worker/execution/events.py``), and single requests (``worker/execution/failures.py``,
   ``worker/pools/asyncio.py``, ``upstream/worker.py``);
 * the Kombu connections over which a worker publishes, and the redis-py clients, pools and connections for its results
   and publishes (``broker/idle_connections.py``, ``broker/refusals.py``, ``broker/large_writes.py``);

@@ -13,7 +13,6 @@ from celery.utils.imports import symbol_by_name
 from celery.utils.nodenames import node_format
 from celery.worker import WorkController
 
-from celery_strategies import checks
 from celery_strategies.broker.connect import place_worker, split_failover_list, validate_broker
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.partitions import open_partitions
@@ -24,16 +23,17 @@ from celery_strategies.consumer.queues import validate_queue_names, validate_str
 from celery_strategies.consumer.sidecar.health import open_health_socket
 from celery_strategies.consumer.system import validate_platform
 from celery_strategies.errors import describe_missing_extra, invalid_setting
-from celery_strategies.execution.backoff import get_max_backoff
 from celery_strategies.publishing.declarations import validate_wrappers
 from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE, validate_limits
 from celery_strategies.settings import POOLS, Settings
 from celery_strategies.strategies import get_strategy_name
 from celery_strategies.upstream import spawning
 from celery_strategies.upstream import worker as upstream
+from celery_strategies.worker import checks
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
 from celery_strategies.worker.banner import extend_banner
-from celery_strategies.worker.checks import ChecksStep
+from celery_strategies.worker.checks.step import ChecksStep
+from celery_strategies.worker.execution.backoff import get_max_backoff
 from celery_strategies.worker.locks import RedisLockStep
 from celery_strategies.worker.pools.base import is_revoking
 from celery_strategies.worker.pools.prefork import get_start_method

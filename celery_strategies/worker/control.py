@@ -35,12 +35,12 @@ from celery_strategies.consumer.ipc.control_log import (
 )
 from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
-from celery_strategies.execution.cancellation import end_later_steps
 from celery_strategies.publishing.hidden_jobs import get_known_queues
 from celery_strategies.publishing.limits import find_declared_rule, get_rate_limit
 from celery_strategies.settings import ALL_TENANTS, read_settings
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.utils import override_item
+from celery_strategies.worker.execution.cancellation import end_later_steps
 from celery_strategies.worker.limit_overrides import PARTS, Override, describe_skipped_queues
 from celery_strategies.worker.pools.base import SlotHandle, SlotPool, is_revoking
 from celery_strategies.worker.scheduled import ScheduledJobs

@@ -20,7 +20,7 @@ from celery_strategies.broker.models.messages import get_section, parse_time
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader, StoredJob, parse_envelope
 from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.execution.requests import DetachedJob, decode_for_reply
+from celery_strategies.worker.execution.requests import DetachedJob, decode_for_reply
 
 logger = get_logger(__name__)
 

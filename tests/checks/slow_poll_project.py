@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celery_strategies.checks import server
+from celery_strategies.worker.checks import server
 from tests.support.project import app
 
 __all__ = ["app"]

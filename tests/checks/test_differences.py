@@ -10,9 +10,9 @@ from celery import signals
 from celery.worker.consumer import Consumer
 from kombu import Queue
 
-from celery_strategies import checks
 from celery_strategies.admin.diagnosis import doctor, versions
 from celery_strategies.settings import Settings
+from celery_strategies.worker import checks
 from tests.support.project import make_app
 
 PROJECT = "tests.checks.differences_project"

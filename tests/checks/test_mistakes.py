@@ -10,8 +10,9 @@ from uuid import UUID
 import pytest
 from celery import Celery
 
-from celery_strategies import Client, JobSelector, checks, setup
+from celery_strategies import Client, JobSelector, setup
 from celery_strategies.settings import load_settings
+from celery_strategies.worker import checks
 from tests.support.project import make_app
 from tests.support.waiting import wait_until
 

@@ -8,8 +8,9 @@ import pytest
 from kombu import Queue
 from kombu.common import Broadcast
 
-from celery_strategies import checks, setup
+from celery_strategies import setup
 from celery_strategies.settings import load_settings
+from celery_strategies.worker import checks
 
 ORDERED = {"strategies_single_active_consumer": ["ledger"]}
 FAIR = {"strategies_fair_share": True}

@@ -8,7 +8,7 @@ import pytest
 
 from celery_strategies import Client, JobSelector
 from celery_strategies.broker.models import ExceptionDetails, QueueOptions
-from celery_strategies.execution.failures import _shorten
+from celery_strategies.worker.execution.failures import _shorten
 
 LEFT_OUT = {"arguments cut short": 4, "arguments hidden": 1}
 

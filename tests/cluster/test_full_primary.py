@@ -42,7 +42,7 @@ def test_a_chord_ends_once_the_primaries_have_room(
         return [each.client.config_set("maxmemory", size) for each in cluster.get_primaries()]
 
     fake = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: limit_memory(0))
-    monkeypatch.setattr("celery_strategies.execution.writes.time", fake)
+    monkeypatch.setattr("celery_strategies.worker.execution.writes.time", fake)
     try:
         while limit_memory(1) and worker.step():
             pass

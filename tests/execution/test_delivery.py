@@ -12,7 +12,7 @@ from celery.exceptions import Retry
 
 from celery_strategies import Backoff, fencing_token, limit
 from celery_strategies.consumer.outcomes import Finished, Requeued
-from celery_strategies.execution.current import current_delivery
+from celery_strategies.worker.execution.current import current_delivery
 from tests.support.records import get_records
 from tests.support.waiting import sleep
 

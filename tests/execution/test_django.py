@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 from asgiref.sync import sync_to_async
 
-from celery_strategies.execution import django
+from celery_strategies.worker.execution import django
 
 
 def test_each_job_closes_the_connections_of_its_own_thread(monkeypatch):

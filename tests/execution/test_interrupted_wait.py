@@ -12,7 +12,7 @@ from itertools import count
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 
-from celery_strategies.execution import coroutines
+from celery_strategies.worker.execution import coroutines
 from tests.support.waiting import wait_until
 
 

@@ -10,7 +10,7 @@ import pytest
 from celery import chord
 
 from celery_strategies import Client, JobState
-from celery_strategies.execution import writes
+from celery_strategies.worker.execution import writes
 
 pytestmark = pytest.mark.slow
 

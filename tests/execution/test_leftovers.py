@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 from celery.exceptions import Ignore, Reject
 
-from celery_strategies.execution import coroutines, forks
+from celery_strategies.worker.execution import coroutines, forks
 from celery_strategies.worker.pools import offload
 from tests.support.waiting import wait_until
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery
 
-from celery_strategies.execution.overrides import override_app
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
+from celery_strategies.worker.execution.overrides import override_app
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from celery.backends.redis import RedisBackend
 from celery.exceptions import Reject
 
 from celery_strategies import Client
-from celery_strategies.execution.redaction import WITHHELD
+from celery_strategies.worker.execution.redaction import WITHHELD
 
 SECRET = "hunter2"
 URL = f"https://admin:{SECRET}@switch"

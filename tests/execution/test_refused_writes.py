@@ -14,7 +14,7 @@ from redis import ResponseError
 
 from celery_strategies import Client, JobState, unique
 from celery_strategies.admin.diagnosis.doctor import run_checks
-from celery_strategies.execution import writes
+from celery_strategies.worker.execution import writes
 from tests.support.proxy import Proxy
 from tests.support.records import get_records
 from tests.support.waiting import wait_until

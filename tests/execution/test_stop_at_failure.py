@@ -13,9 +13,9 @@ from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.admin.snapshot import Partition
-from celery_strategies.checks import registry
 from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.settings import Settings
+from celery_strategies.worker.checks import registry
 from tests.support.records import get_records
 from tests.support.waiting import sleep
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from celery import Task, signals
 
-from celery_strategies.execution import forks
+from celery_strategies.worker.execution import forks
 from celery_strategies.worker.pools import process_slot
 from celery_strategies.worker.pools.child import Child
 from tests.faults.project import client, wait_for_gate

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from celery_strategies.checks.app import INEFFECTIVE_SETTINGS, INEFFECTIVE_TRANSPORT_OPTIONS
+from celery_strategies.worker.checks.app import INEFFECTIVE_SETTINGS, INEFFECTIVE_TRANSPORT_OPTIONS
 
 
 class Verdict(NamedTuple):

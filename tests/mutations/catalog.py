@@ -233,19 +233,19 @@ MUTATIONS = {
         "if false then",
     ),
     "slot-skips-early-ack": Mutation(
-        "execution/delivery.py",
+        "worker/execution/delivery.py",
         "if not task.acks_late and not self.ack_early():",
         "if False:",
         lambda config: config.acks == "early" and "kill_container" in config.faults,
     ),
     "slot-lets-retry-be-overtaken": Mutation(
-        "execution/admission.py",
+        "worker/execution/admission.py",
         "Scheduled(due_at, Placement.KEEP_POSITION)",
         "Scheduled(due_at, Placement.FRONT)",
         lambda config: config.sharing == "groups" and config.retry,
     ),
     "slot-forgets-ack-on-error": Mutation(
-        "execution/runner.py",
+        "worker/execution/runner.py",
         "self.slot.on_redis_error(error)",
         "self.slot.on_redis_error(error)\n                    self.slot.pending_ack = None",
         # A job with a late ack must end during the cut, which outlasts most jobs only with the longer lease.
@@ -326,27 +326,29 @@ LIFECYCLE_MUTATIONS = {
         "broker/lua/subqueues/revoke.lua", "cancelled_jobs.end_waiting(job)", "jobs.save(job)"
     ),
     "cancelled-job-fails-when-it-raises": Mutation(
-        "execution/delivery.py", "self.check_cancelled() is CancelReason.CANCELLED", "False"
+        "worker/execution/delivery.py", "self.check_cancelled() is CancelReason.CANCELLED", "False"
     ),
     "cancelled-job-fails-with-its-worker": Mutation(
         "broker/lua/finished/_failed_jobs.lua", "job.cancelled ~= nil", "false"
     ),
     "cancelled-job-retries": Mutation(
-        "execution/delivery.py", "match self.check_cancelled(will_publish=True):", "match None:"
+        "worker/execution/delivery.py",
+        "match self.check_cancelled(will_publish=True):",
+        "match None:",
     ),
     "revoked-job-retries": Mutation(
-        "execution/delivery.py", "self.cancel_state = CancelState.RETRY_REVOKED", "publish()"
+        "worker/execution/delivery.py", "self.cancel_state = CancelState.RETRY_REVOKED", "publish()"
     ),
     "cancelled-job-skips-its-cleanup": Mutation(
-        "execution/delivery.py",
+        "worker/execution/delivery.py",
         "call_after_return(self.request.task, self.request.task.request)",
         "pass",
     ),
     "lost-cancelled-job-skips-its-cleanup": Mutation(
-        "execution/cancellation.py", "if needs_cleanup and", "if False and"
+        "worker/execution/cancellation.py", "if needs_cleanup and", "if False and"
     ),
     "cancelled-chain-goes-on": Mutation(
-        "execution/delivery.py", "= detach_workflow(request)", "= request"
+        "worker/execution/delivery.py", "= detach_workflow(request)", "= request"
     ),
     "revoke-covers-later-jobs": Mutation(
         "broker/lua/jobs/_revokes.lua",
@@ -367,7 +369,7 @@ LIFECYCLE_MUTATIONS = {
     "oldest-job-speaks-for-the-id": Mutation(
         "admin/lookup.py", "finished_at, published_at,", "finished_at, -published_at,"
     ),
-    "ignored-job-succeeds": Mutation("execution/delivery.py", '"ignored"', '"succeeded"'),
+    "ignored-job-succeeds": Mutation("worker/execution/delivery.py", '"ignored"', '"succeeded"'),
     "purge-deletes-scheduled-jobs": Mutation(
         "publishing/hidden_jobs.py", "store.purge_backlog(", "store.purge("
     ),

@@ -9,7 +9,7 @@ from contextvars import copy_context
 import pytest
 
 from celery_strategies import NO_TENANT, current_tenant, tenant, unique
-from celery_strategies.execution.coroutines import event_loop
+from celery_strategies.worker.execution.coroutines import event_loop
 
 
 def call_in_thread(context, function, *args):

@@ -15,10 +15,10 @@ from celery.worker import state
 from celery.worker.request import Request
 from greenlet import GreenletExit, getcurrent, greenlet
 
-from celery_strategies.execution.delivery import TaskDelivery, Trace
-from celery_strategies.execution.states import TraceResult
 from celery_strategies.testing import in_process
 from celery_strategies.testing.clock import Clock
+from celery_strategies.worker.execution.delivery import TaskDelivery, Trace
+from celery_strategies.worker.execution.states import TraceResult
 from celery_strategies.worker.pools.threads import CancellableDelivery
 from tests.support.waiting import suspend_job
 

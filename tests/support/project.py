@@ -112,7 +112,7 @@ if "TEST_PROJECT" in os.environ:
         signals.worker_process_init.connect(start_idle_thread)
     if app.conf.get("needs_wakeup"):
         # An idle slot also fetches every few seconds, which would hide a lost wakeup.
-        from celery_strategies.execution import runner
+        from celery_strategies.worker.execution import runner
 
         runner.MAX_IDLE_WAIT = 3600
 

@@ -11,7 +11,7 @@ import pytest
 
 from celery_strategies import Backoff, Client, JobSelector, Tenant, limit, setup
 from celery_strategies.admin.exporter import MetricsCollector
-from celery_strategies.checks.registry import ADVICE
+from celery_strategies.worker.checks.registry import ADVICE
 from tests.admin import conftest as admin_fixtures
 from tests.support.waiting import sleep
 from tests.web.client import get_text

@@ -22,12 +22,12 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.models.stats import encode_stats_entry
-from celery_strategies.checks import registry
 from celery_strategies.settings import LimitRule
 from celery_strategies.simulation.strategy import simulate_strategy
 from celery_strategies.strategies import STRATEGIES
 from celery_strategies.web import cache, columns
 from celery_strategies.web.views import jobs
+from celery_strategies.worker.checks import registry
 from tests.admin.diagnosis.test_long_tasks import CLICKS, EXPORTS, record  # noqa: F401
 from tests.support.waiting import wait_until
 

@@ -27,12 +27,12 @@ from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.operations.workers import RegisteredWorker, RunningJob
 from celery_strategies.broker.partitions import PartitionStore
-from celery_strategies.checks.registry import Finding, register
-from celery_strategies.checks.server import Poll
 from celery_strategies.stats.buckets import RESOLUTIONS
 from celery_strategies.stats.models import UsageByTenant
 from celery_strategies.stats.store import get_usage
 from celery_strategies.utils import batched
+from celery_strategies.worker.checks.registry import Finding, register
+from celery_strategies.worker.checks.server import Poll
 
 #: How many waiting jobs are read for their tasks and tenants, and how many running jobs for their tasks.
 SAMPLE_SIZE = 200

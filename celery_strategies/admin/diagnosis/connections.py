@@ -9,8 +9,8 @@ from celery import Celery
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.operations.workers import RegisteredWorker
 from celery_strategies.broker.partitions import PartitionStore
-from celery_strategies.checks.registry import Finding, register
 from celery_strategies.settings import Settings
+from celery_strategies.worker.checks.registry import Finding, register
 
 #: About how many connections a worker has besides those of its slots.
 WORKER_CONNECTIONS = 9

@@ -14,9 +14,9 @@ from celery_strategies.admin.formatting import (
 )
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.partitions import PartitionStore
-from celery_strategies.checks.registry import Finding, register
-from celery_strategies.checks.server import Poll
 from celery_strategies.settings import Settings
+from celery_strategies.worker.checks.registry import Finding, register
+from celery_strategies.worker.checks.server import Poll
 
 
 @register("workers")

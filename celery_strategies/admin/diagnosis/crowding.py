@@ -26,8 +26,8 @@ from celery_strategies.admin.formatting import build_command, format_count, form
 from celery_strategies.admin.snapshot import Queue, Snapshot, TenantState
 from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.workers import RunningJob
-from celery_strategies.checks.registry import Finding, register
 from celery_strategies.errors import truncate_line
+from celery_strategies.worker.checks.registry import Finding, register
 
 #: A shorter wait harms nobody.
 MIN_WAIT_SECONDS = 2

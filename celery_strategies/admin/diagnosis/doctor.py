@@ -20,12 +20,18 @@ from celery_strategies.admin.diagnosis.versions import check_versions
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.broker.probe import UnsupportedServer
-from celery_strategies.checks.registry import Finding, Scope, remove_effects, remove_silenced, run
-from celery_strategies.checks.server import Poll, poll_stock_workers
 from celery_strategies.consumer.queues import validate_strategy
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import read_settings
 from celery_strategies.settings.models import DEFAULT_PARTITION
+from celery_strategies.worker.checks.registry import (
+    Finding,
+    Scope,
+    remove_effects,
+    remove_silenced,
+    run,
+)
+from celery_strategies.worker.checks.server import Poll, poll_stock_workers
 
 #: Seconds for which the replies of stock workers are remembered.
 POLL_INTERVAL = 60

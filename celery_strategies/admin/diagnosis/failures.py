@@ -36,8 +36,8 @@ from celery_strategies.admin.snapshot import JobState, Queue, Snapshot
 from celery_strategies.broker.models import RecordState
 from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.broker.partitions import PartitionStore
-from celery_strategies.checks.registry import Finding, register
-from celery_strategies.checks.server import Poll
+from celery_strategies.worker.checks.registry import Finding, register
+from celery_strategies.worker.checks.server import Poll
 
 #: How many failed jobs of a queue are read for their errors, and how many scheduled ones. Each has a traceback.
 MAX_READ_JOBS = 100

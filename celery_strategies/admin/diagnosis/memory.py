@@ -18,15 +18,15 @@ from celery_strategies.broker.models import RecordState
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.broker.partitions import PartitionStore
-from celery_strategies.checks.registry import Finding, register
-from celery_strategies.checks.server import (
+from celery_strategies.settings import read_settings_ignoring_conflicts
+from celery_strategies.worker.checks.registry import Finding, register
+from celery_strategies.worker.checks.server import (
     CACHE_CAUTION,
     MORE_MEMORY_HINT,
     OUT_OF_MEMORY,
     Poll,
     get_memory_share,
 )
-from celery_strategies.settings import read_settings_ignoring_conflicts
 
 #: The largest backlog of a nearly full server is named if all waiting jobs take this share of the used memory.
 MIN_BACKLOG_SHARE = 0.1

@@ -15,13 +15,13 @@ from kombu import Queue
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.models import WorkerInfo, is_broadcast_queue
 from celery_strategies.broker.queues import is_broadcast
-from celery_strategies.checks.order import check_queue_order, check_tenant_order
-from celery_strategies.checks.registry import Finding, register
-from celery_strategies.checks.setup import get_named_queues
 from celery_strategies.consumer import features
 from celery_strategies.settings import Settings
 from celery_strategies.settings.loader import find_configured
 from celery_strategies.strategies import get_strategy_name
+from celery_strategies.worker.checks.order import check_queue_order, check_tenant_order
+from celery_strategies.worker.checks.registry import Finding, register
+from celery_strategies.worker.checks.setup import get_named_queues
 
 
 @register("fleet")

@@ -12,9 +12,9 @@ from celery_strategies.admin.formatting import format_count
 from celery_strategies.admin.snapshot import Partition, Snapshot
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.partitions import PartitionStore
-from celery_strategies.checks.registry import Finding, register
 from celery_strategies.settings import Settings
 from celery_strategies.settings.models import DEFAULT_PARTITION
+from celery_strategies.worker.checks.registry import Finding, register
 
 
 @register("fleet")

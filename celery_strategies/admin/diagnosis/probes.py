@@ -14,8 +14,8 @@ from celery_strategies.broker.operations import diagnostics
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.broker.probe import UnsupportedServer, probe_server
 from celery_strategies.broker.refusals import describe_refusal
-from celery_strategies.checks.registry import Finding, register
-from celery_strategies.checks.server import OUT_OF_MEMORY
+from celery_strategies.worker.checks.registry import Finding, register
+from celery_strategies.worker.checks.server import OUT_OF_MEMORY
 
 
 @register("probe")

@@ -1,4 +1,4 @@
-"""Compare an app's settings with its workers and its jobs. ``checks/setup.py`` has the checks of the app alone."""
+"""Compare an app's settings with its workers and its jobs. ``worker/checks/setup.py`` has the checks of the app alone."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from celery_strategies.admin.formatting import format_count
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.queues import build_queue_options
-from celery_strategies.checks.registry import Finding, register
-from celery_strategies.checks.setup import find_unknown_queues
 from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings
+from celery_strategies.worker.checks.registry import Finding, register
+from celery_strategies.worker.checks.setup import find_unknown_queues
 
 #: Fair share without any tenant is reported after this many jobs. The first one or two may be system jobs.
 MIN_STARTS = 3

@@ -27,9 +27,9 @@ from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.queries import JobList
-from celery_strategies.checks.registry import Finding, register
 from celery_strategies.errors import truncate_line
 from celery_strategies.settings import ALL_TENANTS
+from celery_strategies.worker.checks.registry import Finding, register
 
 #: An override, or a tenant that uses up a limit, is reported from this delay on, in seconds.
 MIN_DELAY = 10

@@ -11,7 +11,7 @@ import kombu
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 
-from celery_strategies.checks.registry import Finding
+from celery_strategies.worker.checks.registry import Finding
 
 #: The package, the first version without the bug, the bug, a way around it, and what the upgrade brings along.
 #: Stock workers have these bugs too.

@@ -35,10 +35,13 @@ from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.operations.editing import Edit, cancel_jobs
 from celery_strategies.broker.operations.workers import RegisteredWorker, get_workers
 from celery_strategies.broker.partitions import PartitionStore
-from celery_strategies.execution.cancellation import announce_cancellation, store_cancellation
-from celery_strategies.execution.failures import get_private_tasks, read_request
 from celery_strategies.settings import read_settings
 from celery_strategies.utils import replace_surrogates
+from celery_strategies.worker.execution.cancellation import (
+    announce_cancellation,
+    store_cancellation,
+)
+from celery_strategies.worker.execution.failures import get_private_tasks, read_request
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from celery_strategies.admin.jobs.custom_states import read_backend
 from celery_strategies.admin.models import Job
 from celery_strategies.admin.snapshot import JobState
 from celery_strategies.errors import StrategiesError
-from celery_strategies.execution.failures import CLOCK_TOLERANCE, get_private_tasks
+from celery_strategies.worker.execution.failures import CLOCK_TOLERANCE, get_private_tasks
 
 #: In characters.
 MAX_RESULT_LENGTH = 2000

@@ -15,7 +15,7 @@ from celery_strategies.broker.models.messages import get_section
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.operations.chords import uncount_member
 from celery_strategies.broker.partitions import PartitionStore
-from celery_strategies.execution.failures import read_request
+from celery_strategies.worker.execution.failures import read_request
 
 #: Unpickling runs code, so commands leave such bodies alone.
 PICKLE = "application/x-python-serialize"

@@ -21,8 +21,8 @@ from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.errors import StrategiesError
-from celery_strategies.execution.cancellation import report_job
 from celery_strategies.settings.models import DEFAULT_PARTITION
+from celery_strategies.worker.execution.cancellation import report_job
 
 logger = logging.getLogger(__name__)
 

@@ -75,7 +75,7 @@ class WorkerState(SharedStruct):
     #: The number of slots that the pool is meant to have, and the highest number that it has ever had.
     target_slots: int
     peak_slots: int
-    #: One bit for each mistake that a slot has warned about. See ``execution/message_checks.py``.
+    #: One bit for each mistake that a slot has warned about. See ``worker/execution/message_checks.py``.
     logged_mistakes: int
     #: When the sidecar last reached Redis.
     heartbeat_at: float

@@ -24,11 +24,11 @@ from greenlet import GreenletExit, greenlet
 from celery_strategies.broker.models import CancelReason, Reservation
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.slot import Slot
-from celery_strategies.execution import coroutines
-from celery_strategies.execution.current import current_delivery
-from celery_strategies.execution.delivery import Trace
-from celery_strategies.execution.runner import TaskConsumer
-from celery_strategies.execution.states import TraceResult
+from celery_strategies.worker.execution import coroutines
+from celery_strategies.worker.execution.current import current_delivery
+from celery_strategies.worker.execution.delivery import Trace
+from celery_strategies.worker.execution.runner import TaskConsumer
+from celery_strategies.worker.execution.states import TraceResult
 from celery_strategies.worker.pools.greenlet_bridge import (
     AsyncStorePool,
     AsyncWakeupPipe,

@@ -28,13 +28,13 @@ from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SHORT_STOP_TIMEOUT, WorkerContext
 from celery_strategies.consumer.ipc.dormancy import get_interval
 from celery_strategies.consumer.ipc.table import Phase
-from celery_strategies.execution import coroutines
-from celery_strategies.execution.delivery import TimeLimits
-from celery_strategies.execution.events import SharedClock
-from celery_strategies.execution.failures import get_private_tasks
-from celery_strategies.execution.overrides import override_app
-from celery_strategies.execution.runner import TaskRunner
 from celery_strategies.settings import Settings, WorkerPlacement
+from celery_strategies.worker.execution import coroutines
+from celery_strategies.worker.execution.delivery import TimeLimits
+from celery_strategies.worker.execution.events import SharedClock
+from celery_strategies.worker.execution.failures import get_private_tasks
+from celery_strategies.worker.execution.overrides import override_app
+from celery_strategies.worker.execution.runner import TaskRunner
 
 logger = get_logger(__name__)
 

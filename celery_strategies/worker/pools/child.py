@@ -15,7 +15,7 @@ from billiard.process import BaseProcess
 from celery.utils.log import get_logger
 
 from celery_strategies.consumer.ipc.table import Phase, SlotTable
-from celery_strategies.execution.requests import DetachedJob
+from celery_strategies.worker.execution.requests import DetachedJob
 
 logger = get_logger(__name__)
 

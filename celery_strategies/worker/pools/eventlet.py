@@ -7,8 +7,8 @@ from celery import signals
 from celery.concurrency.eventlet import Timer
 from greenlet import GreenletExit
 
-from celery_strategies.execution.delivery import Trace
-from celery_strategies.execution.states import TraceResult
+from celery_strategies.worker.execution.delivery import Trace
+from celery_strategies.worker.execution.states import TraceResult
 from celery_strategies.worker.pools.threads import CancellableDelivery, GreenPool, trace_in_greenlet
 
 

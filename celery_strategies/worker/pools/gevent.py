@@ -12,9 +12,9 @@ from celery.concurrency.gevent import Timer
 from celery.exceptions import TimeLimitExceeded
 from gevent.resolver.blocking import Resolver
 
-from celery_strategies.execution.delivery import Trace
-from celery_strategies.execution.failures import capture_exception
-from celery_strategies.execution.states import TraceResult
+from celery_strategies.worker.execution.delivery import Trace
+from celery_strategies.worker.execution.failures import capture_exception
+from celery_strategies.worker.execution.states import TraceResult
 from celery_strategies.worker.pools.threads import CancellableDelivery, GreenPool, trace_in_greenlet
 
 

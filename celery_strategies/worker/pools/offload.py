@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 from celery import Celery
 from greenlet import getcurrent
 
-from celery_strategies.execution import coroutines, django
 from celery_strategies.upstream import patches
 from celery_strategies.utils import override_item
+from celery_strategies.worker.execution import coroutines, django
 from celery_strategies.worker.pools.greenlet_bridge import await_result
 
 T = TypeVar("T")

@@ -40,19 +40,19 @@ from celery_strategies.consumer.features import get_features
 from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.system import create_anonymous_file
 from celery_strategies.errors import truncate_line
-from celery_strategies.execution.cancellation import call_after_return, end_later_steps
-from celery_strategies.execution.failures import (
+from celery_strategies.publishing.workflows import inherit_workflow
+from celery_strategies.upstream import worker as upstream
+from celery_strategies.worker.execution.cancellation import call_after_return, end_later_steps
+from celery_strategies.worker.execution.failures import (
     capture_exception,
     describe_failure,
     get_private_tasks,
     record_events,
     should_keep_failed,
 )
-from celery_strategies.execution.overrides import lost_job_properties
-from celery_strategies.execution.redaction import redact_repr
-from celery_strategies.execution.requests import DetachedJob, decode_leniently
-from celery_strategies.publishing.workflows import inherit_workflow
-from celery_strategies.upstream import worker as upstream
+from celery_strategies.worker.execution.overrides import lost_job_properties
+from celery_strategies.worker.execution.redaction import redact_repr
+from celery_strategies.worker.execution.requests import DetachedJob, decode_leniently
 from celery_strategies.worker.pools.base import SlotPool, is_revoking
 from celery_strategies.worker.pools.child import Child
 from celery_strategies.worker.pools.process_slot import ChildConfig, SlotWorker

@@ -32,16 +32,16 @@ from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.ipc.shared import WorkerConfig
 from celery_strategies.consumer.ipc.table import WorkerState
 from celery_strategies.consumer.slot import Slot
-from celery_strategies.execution import coroutines
-from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, Trace
-from celery_strategies.execution.forks import unblock_signals
-from celery_strategies.execution.overrides import override_app
-from celery_strategies.execution.runner import TaskConsumer, TaskRunner
-from celery_strategies.execution.shield import defer
-from celery_strategies.execution.states import Progress, TraceResult
 from celery_strategies.settings import load_settings
 from celery_strategies.upstream import patches
 from celery_strategies.upstream import worker as upstream
+from celery_strategies.worker.execution import coroutines
+from celery_strategies.worker.execution.delivery import TaskDelivery, TimeLimits, Trace
+from celery_strategies.worker.execution.forks import unblock_signals
+from celery_strategies.worker.execution.overrides import override_app
+from celery_strategies.worker.execution.runner import TaskConsumer, TaskRunner
+from celery_strategies.worker.execution.shield import defer
+from celery_strategies.worker.execution.states import Progress, TraceResult
 
 logger = get_logger(__name__)
 

@@ -15,9 +15,9 @@ from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import RequeueReason
 from celery_strategies.consumer.outcomes import Finished, Outcome, Requeued
 from celery_strategies.consumer.slot import RETRY_DELAY, Slot
-from celery_strategies.execution.delivery import TaskDelivery, Trace
-from celery_strategies.execution.runner import MAX_IDLE_WAIT, TaskConsumer
-from celery_strategies.execution.states import TraceResult
+from celery_strategies.worker.execution.delivery import TaskDelivery, Trace
+from celery_strategies.worker.execution.runner import MAX_IDLE_WAIT, TaskConsumer
+from celery_strategies.worker.execution.states import TraceResult
 from celery_strategies.worker.pools.base import SlotPool
 
 #: Seconds after which the slot returns to the event loop, for remote control and heartbeat events.

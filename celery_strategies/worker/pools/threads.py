@@ -16,10 +16,10 @@ from celery.worker import state
 from celery_strategies.broker.models import FailureCause, RequeueReason
 from celery_strategies.consumer.outcomes import Aborted, Outcome, Requeued
 from celery_strategies.consumer.slot import Slot
-from celery_strategies.execution.delivery import TaskDelivery
-from celery_strategies.execution.runner import TaskConsumer
 from celery_strategies.upstream import patches
 from celery_strategies.upstream import worker as upstream
+from celery_strategies.worker.execution.delivery import TaskDelivery
+from celery_strategies.worker.execution.runner import TaskConsumer
 from celery_strategies.worker.pools.base import SlotPool, is_revoking
 
 T = TypeVar("T")

@@ -13,8 +13,8 @@ from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.broker.operations.browse import MessageReader
-from celery_strategies.checks import registry
 from celery_strategies.settings import LimitRule
+from celery_strategies.worker.checks import registry
 
 MINUTE = 60
 

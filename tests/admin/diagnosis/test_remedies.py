@@ -11,12 +11,13 @@ from contextlib import contextmanager
 
 import pytest
 
-from celery_strategies import checks, setup
+from celery_strategies import setup
 from celery_strategies.admin.diagnosis import doctor
 from celery_strategies.admin.diagnosis.doctor import run_checks
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, TaskLimit
 from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.settings import LimitRule, parse_limit_rule
+from celery_strategies.worker import checks
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from unittest.mock import Mock
 import pytest
 from billiard.exceptions import Terminated
 
-from celery_strategies.execution.failures import capture_exception
-from celery_strategies.execution.requests import DetachedJob
+from celery_strategies.worker.execution.failures import capture_exception
+from celery_strategies.worker.execution.requests import DetachedJob
 
 
 @pytest.fixture

@@ -60,8 +60,10 @@ from celery_strategies.consumer.mixin import StrategyConsumerMixin
 from celery_strategies.consumer.outcomes import Aborted, Discarded, Scheduled
 from celery_strategies.consumer.slot import RETRY_DELAY, Slot
 from celery_strategies.errors import LimitError
-from celery_strategies.execution import coroutines
-from celery_strategies.execution.admission import (
+from celery_strategies.publishing.limits import get_job_limits, has_limits
+from celery_strategies.upstream import worker as upstream
+from celery_strategies.worker.execution import coroutines
+from celery_strategies.worker.execution.admission import (
     GATES,
     UNKNOWN_TASK_GATES,
     Call,
@@ -69,17 +71,15 @@ from celery_strategies.execution.admission import (
     admit,
     schedule_undecoded,
 )
-from celery_strategies.execution.cancellation import report_job
-from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, held_delivery
-from celery_strategies.execution.events import SlotEventDispatcher
-from celery_strategies.execution.failures import get_private_tasks
-from celery_strategies.execution.forks import reset_signals_in_forks
-from celery_strategies.execution.message_checks import MessageChecker
-from celery_strategies.execution.requests import clear_expiry, get_task_fields, verify_body
-from celery_strategies.execution.states import TraceResult
-from celery_strategies.execution.tasks import has_custom_strategy, observe_task
-from celery_strategies.publishing.limits import get_job_limits, has_limits
-from celery_strategies.upstream import worker as upstream
+from celery_strategies.worker.execution.cancellation import report_job
+from celery_strategies.worker.execution.delivery import TaskDelivery, TimeLimits, held_delivery
+from celery_strategies.worker.execution.events import SlotEventDispatcher
+from celery_strategies.worker.execution.failures import get_private_tasks
+from celery_strategies.worker.execution.forks import reset_signals_in_forks
+from celery_strategies.worker.execution.message_checks import MessageChecker
+from celery_strategies.worker.execution.requests import clear_expiry, get_task_fields, verify_body
+from celery_strategies.worker.execution.states import TraceResult
+from celery_strategies.worker.execution.tasks import has_custom_strategy, observe_task
 
 logger = get_logger(__name__)
 

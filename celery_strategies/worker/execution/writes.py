@@ -40,13 +40,13 @@ from celery_strategies.broker.refusals import (
 )
 from celery_strategies.consumer.ipc.shared import ERROR_LOG_INTERVAL
 from celery_strategies.errors import MAX_QUOTED_LENGTH, truncate_line
-from celery_strategies.execution import coroutines
-from celery_strategies.execution.current import get_current_delivery
-from celery_strategies.execution.delivery import TaskDelivery, held_delivery
-from celery_strategies.execution.states import Progress
 from celery_strategies.publishing.backlog_limit import FAN_OUT_JOBS
 from celery_strategies.upstream.worker import wrap_clients
 from celery_strategies.utils import format_count
+from celery_strategies.worker.execution import coroutines
+from celery_strategies.worker.execution.current import get_current_delivery
+from celery_strategies.worker.execution.delivery import TaskDelivery, held_delivery
+from celery_strategies.worker.execution.states import Progress
 
 logger = get_logger(__name__)
 

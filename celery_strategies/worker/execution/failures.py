@@ -33,9 +33,13 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.consumer.delivery import build_message
 from celery_strategies.errors import StrategiesError, truncate_line
-from celery_strategies.execution.redaction import get_message, redact_message, redact_traceback
-from celery_strategies.execution.requests import to_protocol_2, verify_body
 from celery_strategies.upstream.app import stores_results
+from celery_strategies.worker.execution.redaction import (
+    get_message,
+    redact_message,
+    redact_traceback,
+)
+from celery_strategies.worker.execution.requests import to_protocol_2, verify_body
 
 logger = get_logger(__name__)
 

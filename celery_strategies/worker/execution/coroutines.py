@@ -27,12 +27,12 @@ from celery.utils.log import get_logger
 from kombu.utils.compat import detect_environment
 
 from celery_strategies.errors import StrategiesError
-from celery_strategies.execution import django
-from celery_strategies.execution.current import current_delivery
 from celery_strategies.publishing.blocks import HiddenBlocks
 from celery_strategies.publishing.parents import JobScope
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.upstream.app import has_context_stacks, task_stack
+from celery_strategies.worker.execution import django
+from celery_strategies.worker.execution.current import current_delivery
 
 logger = get_logger(__name__)
 

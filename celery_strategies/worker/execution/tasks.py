@@ -18,9 +18,9 @@ from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
 
 from celery_strategies.consumer.features import get_features
-from celery_strategies.execution.current import get_current_delivery
-from celery_strategies.execution.delivery import TaskDelivery
-from celery_strategies.execution.states import Progress
+from celery_strategies.worker.execution.current import get_current_delivery
+from celery_strategies.worker.execution.delivery import TaskDelivery
+from celery_strategies.worker.execution.states import Progress
 
 _retry_cause: ContextVar[BaseException | None] = ContextVar("retry_cause", default=None)
 #: True while ``Task.replace()`` publishes.

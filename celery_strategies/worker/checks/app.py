@@ -13,12 +13,12 @@ from celery.app.defaults import DEFAULTS
 from celery.utils.imports import symbol_by_name
 from packaging.specifiers import SpecifierSet
 
-from celery_strategies.checks.registry import Finding, register
 from celery_strategies.consumer.features import get_features
-from celery_strategies.execution.coroutines import has_async_function, is_awaited_by_worker
-from celery_strategies.execution.tasks import has_custom_strategy
 from celery_strategies.publishing.signatures import check_task
 from celery_strategies.settings import Settings
+from celery_strategies.worker.checks.registry import Finding, register
+from celery_strategies.worker.execution.coroutines import has_async_function, is_awaited_by_worker
+from celery_strategies.worker.execution.tasks import has_custom_strategy
 
 #: As in ``setup.cfg``. pip only warns if you upgrade one of these packages beyond its range.
 SUPPORTED_VERSIONS = {celery: ">=5.3.6,<5.8", kombu: ">=5.3.4,<5.8", billiard: ">=4.2,<4.4"}

@@ -13,8 +13,8 @@ from celery.exceptions import ChordError, TaskRevokedError
 from celery.utils.log import get_logger
 
 from celery_strategies.broker.models import CancelledJob, CancelReason, Disposal, PendingReport
-from celery_strategies.execution.failures import read_request, report_failure
 from celery_strategies.upstream.app import stores_results
+from celery_strategies.worker.execution.failures import read_request, report_failure
 
 logger = get_logger(__name__)
 

@@ -12,8 +12,8 @@ from kombu.exceptions import KombuError
 from celery_strategies.broker.constants import FALLBACK_FAILED_BYTES
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.store import Store
-from celery_strategies.checks.registry import Finding, register
 from celery_strategies.errors import truncate_line
+from celery_strategies.worker.checks.registry import Finding, register
 
 #: Returns the queues of each stock worker.
 Poll = Callable[[], Mapping[str, set[str]]]

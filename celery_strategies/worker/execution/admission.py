@@ -38,10 +38,10 @@ from celery_strategies.consumer.outcomes import (
     postpone,
 )
 from celery_strategies.errors import LimitError
-from celery_strategies.execution.delivery import TaskDelivery
-from celery_strategies.execution.requests import get_arguments
 from celery_strategies.publishing.tenant import parse_tenant_name
 from celery_strategies.settings import LimitRule
+from celery_strategies.worker.execution.delivery import TaskDelivery
+from celery_strategies.worker.execution.requests import get_arguments
 
 logger = get_logger(__name__)
 

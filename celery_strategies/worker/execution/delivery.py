@@ -48,20 +48,23 @@ from celery_strategies.consumer.outcomes import (
     Requeued,
 )
 from celery_strategies.errors import truncate_line
-from celery_strategies.execution.backoff import Backoff, get_max_backoff
-from celery_strategies.execution.cancellation import (
+from celery_strategies.publishing.backlog_limit import begin_run, end_run
+from celery_strategies.publishing.parents import RunningJob
+from celery_strategies.upstream import worker as upstream
+from celery_strategies.worker.execution.backoff import Backoff, get_max_backoff
+from celery_strategies.worker.execution.cancellation import (
     call_after_return,
     detach_workflow,
     end_later_steps,
     end_workflow_after_success,
     find_steps,
 )
-from celery_strategies.execution.current import (
+from celery_strategies.worker.execution.current import (
     call_as_current,
     get_current_delivery,
     running_deliveries,
 )
-from celery_strategies.execution.failures import (
+from celery_strategies.worker.execution.failures import (
     EMBEDDED_FIELDS,
     capture_exception,
     describe_failure,
@@ -71,13 +74,10 @@ from celery_strategies.execution.failures import (
     record_events,
     should_keep_failed,
 )
-from celery_strategies.execution.hooks import RunHooks
-from celery_strategies.execution.redaction import redact_repr
-from celery_strategies.execution.shield import shielded
-from celery_strategies.execution.states import CancelState, Progress, TraceResult
-from celery_strategies.publishing.backlog_limit import begin_run, end_run
-from celery_strategies.publishing.parents import RunningJob
-from celery_strategies.upstream import worker as upstream
+from celery_strategies.worker.execution.hooks import RunHooks
+from celery_strategies.worker.execution.redaction import redact_repr
+from celery_strategies.worker.execution.shield import shielded
+from celery_strategies.worker.execution.states import CancelState, Progress, TraceResult
 
 logger = get_logger(__name__)
 

@@ -14,16 +14,20 @@ from celery import Celery, signals
 from celery_strategies.broker.constants import FIRST_SENT_AT_PROPERTY, SENT_AT_PROPERTY
 from celery_strategies.broker.idle_connections import watch_publisher
 from celery_strategies.broker.models import EarlierRuns, RunOutcome, with_sequence_header
-from celery_strategies.execution.coroutines import defer_retry
-from celery_strategies.execution.current import get_current_delivery
-from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
-from celery_strategies.execution.failures import describe_retry
-from celery_strategies.execution.states import Progress
-from celery_strategies.execution.tasks import get_retry_cause, is_replacing
-from celery_strategies.execution.writes import repeat_backend_writes, repeat_publish
 from celery_strategies.publishing.workflows import CANVAS_TASKS, inherit_workflow
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.utils import override_item
+from celery_strategies.worker.execution.coroutines import defer_retry
+from celery_strategies.worker.execution.current import get_current_delivery
+from celery_strategies.worker.execution.delivery import (
+    TaskDelivery,
+    find_delivery,
+    note_raised_exception,
+)
+from celery_strategies.worker.execution.failures import describe_retry
+from celery_strategies.worker.execution.states import Progress
+from celery_strategies.worker.execution.tasks import get_retry_cause, is_replacing
+from celery_strategies.worker.execution.writes import repeat_backend_writes, repeat_publish
 
 #: While the main process reports the death of a child: what the retry of ``retry_on_worker_lost`` would inherit.
 #: None if the job is revoked, so that its retry is not published.

@@ -14,9 +14,9 @@ from celery import Task
 from celery.exceptions import Retry
 
 from celery_strategies.errors import invalid_setting
-from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.upstream.app import task_stack
 from celery_strategies.utils import is_number, to_seconds
+from celery_strategies.worker.execution.current import get_current_delivery
 
 #: In seconds. A job that asks for a longer delay fails.
 MAX_DELAY = 86_400

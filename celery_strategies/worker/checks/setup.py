@@ -11,11 +11,11 @@ from pathlib import Path
 
 from celery import Celery
 
-from celery_strategies.checks.registry import Finding, register
 from celery_strategies.errors import truncate_line
 from celery_strategies.settings import Settings
 from celery_strategies.settings.loader import find_misplaced_keys, spell_key
 from celery_strategies.upstream.app import has_config_source
+from celery_strategies.worker.checks.registry import Finding, register
 
 #: Short words often differ by one letter on purpose, as "us" and "uk" do. Those are not reported as typos.
 MIN_WORD_LENGTH = 4

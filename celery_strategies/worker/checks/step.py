@@ -10,11 +10,11 @@ from celery.utils.log import get_logger
 from celery.worker import state
 from celery.worker.consumer import Consumer
 
-from celery_strategies import checks
-from celery_strategies.checks.server import poll_stock_workers
 from celery_strategies.settings import Settings
 from celery_strategies.settings.models import DEFAULT_PARTITION
 from celery_strategies.upstream import worker as upstream
+from celery_strategies.worker import checks
+from celery_strategies.worker.checks.server import poll_stock_workers
 
 logger = get_logger(__name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from celery_strategies.execution.failures import unwrap_exception
+from celery_strategies.worker.execution.failures import unwrap_exception
 
 
 class Progress(Enum):

@@ -13,10 +13,10 @@ from celery import Celery
 from kombu import Queue
 
 from celery_strategies.broker.queues import build_queue_options, is_broadcast
-from celery_strategies.checks.registry import Finding, register
 from celery_strategies.errors import truncate_line
 from celery_strategies.settings import Settings
 from celery_strategies.settings.loader import find_configured, spell_key
+from celery_strategies.worker.checks.registry import Finding, register
 
 
 @register("queues")

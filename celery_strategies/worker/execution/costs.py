@@ -9,14 +9,14 @@ from celery.utils.log import get_logger
 
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.errors import LimitError
-from celery_strategies.execution import coroutines
-from celery_strategies.execution.coroutines import DONE, Reply
-from celery_strategies.execution.current import get_current_delivery, running_deliveries
-from celery_strategies.execution.delivery import TaskDelivery
-from celery_strategies.execution.shield import shielded
 from celery_strategies.publishing.limits import COST_RULE, get_cost_limit_name, is_valid_cost
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.upstream.app import task_stack
+from celery_strategies.worker.execution import coroutines
+from celery_strategies.worker.execution.coroutines import DONE, Reply
+from celery_strategies.worker.execution.current import get_current_delivery, running_deliveries
+from celery_strategies.worker.execution.delivery import TaskDelivery
+from celery_strategies.worker.execution.shield import shielded
 
 logger = get_logger(__name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from celery_strategies.consumer.outcomes import Outcome
-from celery_strategies.execution.states import TraceResult
+from celery_strategies.worker.execution.states import TraceResult
 
 
 class RunHooks:

@@ -1,4 +1,0 @@
-"""The registry of system checks, and the checks that a starting worker runs. The others are in ``admin/diagnosis``."""
-
-from celery_strategies.checks import app, order, server, setup  # They register their checks.
-from celery_strategies.checks.registry import Finding, register, remove_silenced, run
