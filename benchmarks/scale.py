@@ -42,9 +42,9 @@ from celery_strategies.consumer.ipc.shared import WorkerConfig
 from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.sidecar.context import SidecarConfig, SidecarContext
 from celery_strategies.consumer.sidecar.main import Sidecar
+from celery_strategies.contrib.stats.store import get_usage
 from celery_strategies.publishing.batch import publish_batch
 from celery_strategies.settings.loader import RECOMMENDED
-from celery_strategies.stats.store import get_usage
 from tests.support.processes import get_cpu_time
 from tests.support.redis_cluster import PARTITIONS, RedisCluster
 from tests.support.redis_server import RedisServer

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from celery import Celery
 
-from celery_strategies.deduplication.declarations import debounce, unique
+from celery_strategies.contrib.deduplication.declarations import debounce, unique
 from celery_strategies.errors import (
     BacklogFullError,
     CheckpointError,
@@ -41,8 +41,8 @@ from celery_strategies.version import __version__
 if TYPE_CHECKING:
     from celery_strategies.admin import Backlog, Client, JobSelector, JobState
     from celery_strategies.consumer.mixin import StrategyConsumerMixin
-    from celery_strategies.resumable.checkpoints import checkpoint, last_checkpoint
-    from celery_strategies.resumable.loops import checkpointed
+    from celery_strategies.contrib.resumable.checkpoints import checkpoint, last_checkpoint
+    from celery_strategies.contrib.resumable.loops import checkpointed
     from celery_strategies.worker.execution.backoff import Backoff
     from celery_strategies.worker.execution.coroutines import lifespan
     from celery_strategies.worker.execution.costs import settle_cost
@@ -94,9 +94,9 @@ _LAZY_IMPORTS = {
     "JobState": "celery_strategies.admin",
     "Backoff": "celery_strategies.worker.execution.backoff",
     "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
-    "checkpoint": "celery_strategies.resumable.checkpoints",
-    "checkpointed": "celery_strategies.resumable.loops",
-    "last_checkpoint": "celery_strategies.resumable.checkpoints",
+    "checkpoint": "celery_strategies.contrib.resumable.checkpoints",
+    "checkpointed": "celery_strategies.contrib.resumable.loops",
+    "last_checkpoint": "celery_strategies.contrib.resumable.checkpoints",
     "lifespan": "celery_strategies.worker.execution.coroutines",
     "settle_cost": "celery_strategies.worker.execution.costs",
     "fencing_token": "celery_strategies.worker.execution.current",

@@ -64,7 +64,8 @@ def test_a_feature_has_only_hooks_that_its_host_calls(name):
 
 
 @pytest.mark.parametrize(
-    ("host", "unwanted"), [("worker", "execution stats"), ("sidecar", "execution topics")]
+    ("host", "unwanted"),
+    [("worker", "worker.execution contrib.stats"), ("sidecar", "worker.execution contrib.topics")],
 )
 def test_loading_the_features_imports_only_what_the_host_needs(host, unwanted):
     code = f"import sys, celery_strategies.consumer.features as f; f.get_features({host!r}); print(*sys.modules)"

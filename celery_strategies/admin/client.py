@@ -76,11 +76,11 @@ from celery_strategies.broker.operations.editing import Edit
 from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.broker.queues import is_broadcast
+from celery_strategies.contrib.stats.buckets import Resolution
+from celery_strategies.contrib.stats.models import UsageByTenant
+from celery_strategies.contrib.stats.store import get_usage
 from celery_strategies.errors import StrategiesError, truncate_line
 from celery_strategies.settings import read_settings, validate_name
-from celery_strategies.stats.buckets import Resolution
-from celery_strategies.stats.models import UsageByTenant
-from celery_strategies.stats.store import get_usage
 from celery_strategies.upstream.app import unwrap_app
 from celery_strategies.utils import is_number, to_seconds
 from celery_strategies.worker.limit_overrides import Override

@@ -23,8 +23,8 @@ from celery_strategies.admin.formatting import OTHERS
 from celery_strategies.admin.snapshot import COUNTED_STATES, Partition, Queue, Snapshot
 from celery_strategies.broker.models.stats import BOUNDS, OutcomeKind
 from celery_strategies.broker.operations.limits import Limit
+from celery_strategies.contrib.stats.models import Histogram, Usage, add_up_by_name
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.stats.models import Histogram, Usage, add_up_by_name
 
 logger = logging.getLogger(__name__)
 

@@ -6,8 +6,8 @@ The commands and the dashboard import them from here, because they must not impo
 from celery_strategies.broker.models.ids import Target, normalize_tenant
 from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.workers import RegisteredWorker
-from celery_strategies.stats.buckets import RESOLUTIONS
-from celery_strategies.stats.models import (
+from celery_strategies.contrib.stats.buckets import RESOLUTIONS
+from celery_strategies.contrib.stats.models import (
     COUNTERS,
     Stats,
     Usage,

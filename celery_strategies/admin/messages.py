@@ -27,7 +27,7 @@ from celery_strategies.broker.models.messages import (
     parse_time,
     parse_timestamp,
 )
-from celery_strategies.resumable.models import Checkpoint
+from celery_strategies.contrib.resumable.models import Checkpoint
 from celery_strategies.utils import is_number
 
 

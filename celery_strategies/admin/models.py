@@ -18,7 +18,7 @@ from uuid import UUID
 from celery_strategies.admin.snapshot import FINISHED_STATES, HISTORY_STATES, JobState
 from celery_strategies.broker.models.ids import parse_name
 from celery_strategies.broker.operations.browse import StoredJob
-from celery_strategies.deduplication.models import UniqueMode
+from celery_strategies.contrib.deduplication.models import UniqueMode
 from celery_strategies.utils import to_seconds
 
 #: Celery ends a value with three dots where it has left out the rest of a text or of a collection.

@@ -17,8 +17,7 @@ from celery_strategies.broker.operations.audit import AuditEntry
 from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.operations.workers import RegisteredWorker, RunningJob
-from celery_strategies.errors import StrategiesError, suggest_name
-from celery_strategies.stats.models import (
+from celery_strategies.contrib.stats.models import (
     Stats,
     Usage,
     UsageByTenant,
@@ -26,6 +25,7 @@ from celery_strategies.stats.models import (
     WorkerUsage,
     add_up_by_name,
 )
+from celery_strategies.errors import StrategiesError, suggest_name
 
 #: More than the three retries that Celery allows a job by default.
 MIN_FLAGGED_RETRIES = 4

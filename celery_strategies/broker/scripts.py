@@ -35,7 +35,11 @@ from celery_strategies.broker.keys import DEFAULT_NAMES, PARAMETER, KombuNames
 
 PACKAGE = Path(__file__).parents[1]
 #: The Lua files of the core and of the features. ``ack.lua`` is a script, and ``_clock.lua`` is the module ``clock``.
-PATHS = {path.stem: path for path in PACKAGE.glob("*/lua/**/*.lua")}
+PATHS = {
+    path.stem: path
+    for pattern in ("broker/lua/*/*.lua", "contrib/*/lua/*.lua")
+    for path in PACKAGE.glob(pattern)
+}
 #: The scripts that run for each job, or several times a second. They are also functions: see ``functions.py``.
 FUNCTION_SCRIPTS = (
     "ack",
@@ -210,8 +214,11 @@ def _read_files() -> dict[str, str]:
 @cache
 def import_key_modules() -> list[ModuleType]:
     """Return the module ``keys`` of each folder that has scripts."""
-    folders = sorted({path.relative_to(PACKAGE).parts[0] for path in PATHS.values()})
-    return [import_module(f"celery_strategies.{folder}.keys") for folder in folders]
+    folders = {
+        path.relative_to(PACKAGE).as_posix().partition("/lua/")[0] for path in PATHS.values()
+    }
+    packages = sorted(folder.replace("/", ".") for folder in folders)
+    return [import_module(f"celery_strategies.{package}.keys") for package in packages]
 
 
 @cache

@@ -25,10 +25,10 @@ Host = Literal["worker", "sidecar"]
 
 #: The features in the order of their calls, each with its host. A producer loads none.
 FEATURES: dict[str, Host] = {
-    "celery_strategies.resumable.feature:ResumableJobs": "worker",
-    "celery_strategies.deduplication.feature:Deduplication": "worker",
-    "celery_strategies.topics.feature:Topics": "worker",
-    "celery_strategies.stats.updater:Statistics": "sidecar",
+    "celery_strategies.contrib.resumable.feature:ResumableJobs": "worker",
+    "celery_strategies.contrib.deduplication.feature:Deduplication": "worker",
+    "celery_strategies.contrib.topics.feature:Topics": "worker",
+    "celery_strategies.contrib.stats.updater:Statistics": "sidecar",
 }
 
 #: ``TaskDelivery`` and ``Gate``. They are parameters because their modules import this one.

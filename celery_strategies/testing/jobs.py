@@ -15,8 +15,8 @@ from celery_strategies.broker.models import Reservation, decode_envelope
 from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.outcomes import Aborted, Outcome
 from celery_strategies.consumer.slot import Slot
+from celery_strategies.contrib.resumable.job import JobCheckpointer
 from celery_strategies.errors import StrategiesError
-from celery_strategies.resumable.job import JobCheckpointer
 from celery_strategies.settings import Settings
 from celery_strategies.worker.execution.delivery import TaskDelivery, Trace
 from celery_strategies.worker.execution.failures import is_expected

@@ -11,9 +11,9 @@ Only these subclasses override or use private names elsewhere. ``tests/upstream/
 
 * ``consumer/mixin.py``: ``StrategyConsumerMixin``
 * ``worker/queue_declarer.py``: ``QueueDeclarer``
-* ``cluster/transport.py``: ``Channel`` and ``_Poller``
-* ``cluster/backend.py``: ``ClusterBackend`` and ``ResultConsumer``
-* ``cluster/nodes.py``: ``ClusterConnection``
+* ``contrib/cluster/transport.py``: ``Channel`` and ``_Poller``
+* ``contrib/cluster/backend.py``: ``ClusterBackend`` and ``ResultConsumer``
+* ``contrib/cluster/nodes.py``: ``ClusterConnection``
 
 Some methods are replaced on single objects instead, and that code stays with its subject. ``patches.py`` lists it. For
 a new release of redis-py, read these modules. The first four wrap objects that Celery and Kombu have created:
@@ -24,5 +24,5 @@ a new release of redis-py, read these modules. The first four wrap objects that 
 * ``broker/large_writes.py``: a connection's ``send_packed_command``
 * ``broker/full_redis.py``: a subscription's ``parse_response``
 * ``broker/connect.py``: our own connections' ``driver_info``, ``lib_name`` and ``lib_version``
-* ``cluster/clients.py``: our own pipelines' ``execute``, ``command_stack``, ``scripts`` and ``connection_pool``
+* ``contrib/cluster/clients.py``: our own pipelines' ``execute``, ``command_stack``, ``scripts`` and ``connection_pool``
 """

@@ -152,7 +152,9 @@ PATCHES = {
     ),
     When.UNIQUE_TASK: (
         # Only this method can return the result of an existing job.
-        Patch("celery.app.base:Celery", "send_task", "deduplication.publisher:wrap_send_task"),
+        Patch(
+            "celery.app.base:Celery", "send_task", "contrib.deduplication.publisher:wrap_send_task"
+        ),
     ),
     When.ASYNC_TASK: (
         # Celery stores the current task by thread, but a coroutine runs in another thread than its tracer.
@@ -230,8 +232,12 @@ def install() -> None:
     for aliases in (TRANSPORT_ALIASES, BACKEND_ALIASES):
         aliases.setdefault("valkey", aliases["redis"])
     for scheme in CLUSTER_SCHEMES:
-        TRANSPORT_ALIASES.setdefault(scheme, "celery_strategies.cluster.transport:Transport")
-        BACKEND_ALIASES.setdefault(scheme, "celery_strategies.cluster.backend:ClusterBackend")
+        TRANSPORT_ALIASES.setdefault(
+            scheme, "celery_strategies.contrib.cluster.transport:Transport"
+        )
+        BACKEND_ALIASES.setdefault(
+            scheme, "celery_strategies.contrib.cluster.backend:ClusterBackend"
+        )
     TRANSPORT_ALIASES.setdefault("valkeys", _reject_valkeys_scheme)  # type: ignore[arg-type]
     signals.worker_init.connect(_on_worker_init, weak=False, dispatch_uid="celery_strategies")
     apply_once(When.IMPORT)

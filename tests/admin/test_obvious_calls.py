@@ -10,8 +10,8 @@ from functools import partial
 import pytest
 
 from celery_strategies import Client, ImproperlyConfigured, JobSelector, limit, setup, unique
+from celery_strategies.contrib.resumable.options import get_checkpoint_timeout, get_time_slice
 from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE
-from celery_strategies.resumable.options import get_checkpoint_timeout, get_time_slice
 from celery_strategies.settings import Settings, load_settings
 from celery_strategies.worker.execution.backoff import get_max_backoff
 

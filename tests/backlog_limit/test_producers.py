@@ -25,8 +25,8 @@ from celery_strategies import (
     unique,
 )
 from celery_strategies.broker.constants import LAYOUT_VERSION
+from celery_strategies.contrib.topics import EventBus
 from celery_strategies.publishing import backlog_limit
-from celery_strategies.topics import EventBus
 from tests.support.waiting import wait_until
 
 

@@ -32,8 +32,8 @@ from celery_strategies.broker.operations.browse import MessageReader, StoredJob
 from celery_strategies.broker.operations.editing import Edit, apply_edits, split_edits
 from celery_strategies.broker.partitions import open_partitions
 from celery_strategies.broker.store import Store
-from celery_strategies.deduplication.models import UniqueClaim
-from celery_strategies.deduplication.publisher import UniqueCall
+from celery_strategies.contrib.deduplication.models import UniqueClaim
+from celery_strategies.contrib.deduplication.publisher import UniqueCall
 from celery_strategies.strategies import Strategy
 from tests.support.redis_server import RedisServer
 

@@ -15,8 +15,8 @@ from celery_strategies.broker.models import (
     QueueOptions,
     encode_properties,
 )
-from celery_strategies.resumable.models import Checkpoint, Competition, Verdict
-from celery_strategies.resumable.store import save_checkpoint, yield_job
+from celery_strategies.contrib.resumable.models import Checkpoint, Competition, Verdict
+from celery_strategies.contrib.resumable.store import save_checkpoint, yield_job
 from tests.broker.model import Job, State, scale_rule
 from tests.broker.preemption_model import PreemptionModel
 from tests.broker.simulated_store import SimulatedStore

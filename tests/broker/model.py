@@ -17,7 +17,7 @@ from typing import Literal, NamedTuple
 
 from celery_strategies.broker.constants import MAX_OUTLIERS, OUTLIER_FACTOR, RUN_TIME_SMOOTHING
 from celery_strategies.broker.models import CancelReason, LimitId, QueueOptions, TaskLimit
-from celery_strategies.deduplication.models import UniqueClaim
+from celery_strategies.contrib.deduplication.models import UniqueClaim
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
 

@@ -42,9 +42,9 @@ from celery_strategies.broker.models import (
     encode_properties,
 )
 from celery_strategies.broker.operations.queries import get_exempt_tag
-from celery_strategies.deduplication.models import UniqueClaim
-from celery_strategies.deduplication.publisher import UniqueCall
-from celery_strategies.deduplication.store import start_unique
+from celery_strategies.contrib.deduplication.models import UniqueClaim
+from celery_strategies.contrib.deduplication.publisher import UniqueCall
+from celery_strategies.contrib.deduplication.store import start_unique
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
 from tests.broker.fleet import build_message

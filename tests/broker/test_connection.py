@@ -6,7 +6,7 @@ import pytest
 from kombu import Connection
 
 from celery_strategies import ImproperlyConfigured
-from celery_strategies.topics.store import SubscriptionStore
+from celery_strategies.contrib.topics.store import SubscriptionStore
 
 
 def test_subscriptions_need_redis():

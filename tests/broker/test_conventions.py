@@ -11,8 +11,8 @@ from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.functions import Functions
 from celery_strategies.broker.models import DeliveryTag, LimitId, QueueOptions, SubqueueId
 from celery_strategies.broker.scripts import PRODUCER_SCRIPTS, load_script, read_source
+from celery_strategies.contrib.topics import store as topics_store
 from celery_strategies.settings import LimitRule
-from celery_strategies.topics import store as topics_store
 from tests.support.worker import ROOT
 
 

@@ -12,9 +12,9 @@ from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.keys import PARAMETER
 from celery_strategies.broker.models import QueueSpec, RequeueReason, TaskLimit, WorkerInfo
 from celery_strategies.broker.scripts import get_templates
+from celery_strategies.contrib.topics import store as topics_store
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
-from celery_strategies.topics import store as topics_store
 from tests.broker.fleet import FAIR, Fleet
 
 QUEUE_KEYS = (

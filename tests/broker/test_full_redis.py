@@ -12,7 +12,7 @@ from redis.exceptions import ResponseError
 from celery_strategies.broker.full_redis import allow_declarations_when_full, write_even_if_full
 from celery_strategies.broker.operations.diagnostics import probe_worker_commands
 from celery_strategies.broker.scripts import PATHS, load_script
-from celery_strategies.topics.store import Subscription, SubscriptionStore
+from celery_strategies.contrib.topics.store import Subscription, SubscriptionStore
 from tests.broker.fleet import Fleet
 
 QUEUE = Queue("jobs", Exchange("orders", "topic"), "orders.*")

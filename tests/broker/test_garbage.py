@@ -9,7 +9,7 @@ import pytest
 
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.models import RecordState
-from celery_strategies.deduplication.publisher import UniqueCall
+from celery_strategies.contrib.deduplication.publisher import UniqueCall
 from tests.broker.fleet import FAIR, Fleet, build_message
 
 #: What ordinary jobs can add to the heap before Lua collects it by itself.

@@ -13,8 +13,8 @@ from celery_strategies.broker.models import (
     get_broadcast_queue,
 )
 from celery_strategies.broker.models.ids import Target
-from celery_strategies.resumable.models import Competition
-from celery_strategies.resumable.store import save_checkpoint
+from celery_strategies.contrib.resumable.models import Competition
+from celery_strategies.contrib.resumable.store import save_checkpoint
 from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, Slot
 from tests.support.clock import Clock

@@ -15,7 +15,7 @@ from celery_strategies.broker.models import (
     TaskLimit,
 )
 from celery_strategies.broker.models.ids import Target
-from celery_strategies.deduplication.store import start_unique
+from celery_strategies.contrib.deduplication.store import start_unique
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import KEYS, Fleet, Slot
 from tests.support.records import find_records

@@ -43,8 +43,8 @@ from celery_strategies.broker.store import base
 from celery_strategies.broker.store import queues as queue_operations
 from celery_strategies.broker.store import reservations as reservation_operations
 from celery_strategies.broker.store import workers as worker_operations
-from celery_strategies.deduplication import store as unique_operations
-from celery_strategies.deduplication.models import UniqueClaim
+from celery_strategies.contrib.deduplication import store as unique_operations
+from celery_strategies.contrib.deduplication.models import UniqueClaim
 from celery_strategies.settings import ALL_TENANTS, LimitRule
 from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, Fleet

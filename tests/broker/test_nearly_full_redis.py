@@ -21,8 +21,8 @@ from celery_strategies.broker.models import (
     RequeueReason,
     TaskLimit,
 )
-from celery_strategies.resumable.models import Competition
-from celery_strategies.resumable.store import save_checkpoint
+from celery_strategies.contrib.resumable.models import Competition
+from celery_strategies.contrib.resumable.store import save_checkpoint
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, Fleet, build_message
 from tests.support.waiting import wait_until

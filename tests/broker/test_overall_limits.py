@@ -15,8 +15,8 @@ from celery_strategies.broker.models import (
     WorkerInfo,
 )
 from celery_strategies.broker.models.ids import Target
-from celery_strategies.resumable.models import Verdict
-from celery_strategies.resumable.store import save_checkpoint, yield_job
+from celery_strategies.contrib.resumable.models import Verdict
+from celery_strategies.contrib.resumable.store import save_checkpoint, yield_job
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
 

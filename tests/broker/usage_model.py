@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from celery_strategies.broker.store import Store
-from celery_strategies.stats.models import Usage, UsageByTenant
-from celery_strategies.stats.store import compact_log, get_usage
+from celery_strategies.contrib.stats.models import Usage, UsageByTenant
+from celery_strategies.contrib.stats.store import compact_log, get_usage
 from tests.support.usage import send_usage
 
 ONE_SECOND = Usage(slot_seconds=1)

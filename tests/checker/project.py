@@ -31,9 +31,9 @@ from celery_strategies import (
 )
 from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, DeliveryTag
 from celery_strategies.broker.store import Store
-from celery_strategies.resumable import job as resumable_job
-from celery_strategies.resumable.models import Checkpoint
-from celery_strategies.resumable.store import save_checkpoint
+from celery_strategies.contrib.resumable import job as resumable_job
+from celery_strategies.contrib.resumable.models import Checkpoint
+from celery_strategies.contrib.resumable.store import save_checkpoint
 from celery_strategies.worker.execution.current import get_current_delivery
 from celery_strategies.worker.locks import RedisLockStep
 from tests.checker.configuration import (

@@ -13,7 +13,7 @@ from celery_strategies.admin import Client, JobSelector
 from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.snapshot import Snapshot
-from celery_strategies.stats.models import Usage
+from celery_strategies.contrib.stats.models import Usage
 from tests.checker.cluster import Cluster
 from tests.checker.configuration import MAX_STEPS, Configuration
 from tests.checker.events import EventKind

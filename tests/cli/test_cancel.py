@@ -17,7 +17,7 @@ from celery_strategies.broker.models import ExceptionDetails, Placement, QueueOp
 from celery_strategies.broker.operations.audit import iter_audit_log
 from celery_strategies.broker.operations.editing import cancel_jobs
 from celery_strategies.broker.operations.queries import get_time
-from celery_strategies.resumable.models import Checkpoint
+from celery_strategies.contrib.resumable.models import Checkpoint
 from tests.support import signing
 from tests.support.client import cancel_job
 

@@ -23,10 +23,10 @@ from celery_strategies.broker.connect import place_worker
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.limits import get_overrides
 from celery_strategies.broker.partitions import PartitionStore
-from celery_strategies.cluster.stores import copy_pauses, get_confining_options
+from celery_strategies.contrib.cluster.stores import copy_pauses, get_confining_options
+from celery_strategies.contrib.stats.models import Usage, UsageByTenant
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.settings import Settings
-from celery_strategies.stats.models import Usage, UsageByTenant
 from celery_strategies.web import create_app
 from tests.broker.fleet import FAIR
 from tests.cluster.project import add_tasks

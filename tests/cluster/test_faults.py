@@ -24,7 +24,7 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 from celery_strategies.broker.connection import ConnectFailed, RefusedError
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
 from celery_strategies.broker.partitions import open_partitions
-from celery_strategies.cluster import clients
+from celery_strategies.contrib.cluster import clients
 from tests.broker.fleet import build_message, get_name
 from tests.cluster.project import add_tasks
 from tests.support.redis_cluster import PARTITIONS
@@ -297,7 +297,7 @@ def test_the_backend_waits_for_a_stalled_primary_until_it_is_replaced(
 ):
     app.conf.result_backend_transport_options = {"global_keyprefix": prefix}
     app.conf.redis_socket_timeout = 3600  # A call that waited for this would fail the test.
-    monkeypatch.setattr("celery_strategies.cluster.nodes.DEFAULT_SOCKET_TIMEOUT", 0.2)
+    monkeypatch.setattr("celery_strategies.contrib.cluster.nodes.DEFAULT_SOCKET_TIMEOUT", 0.2)
     cluster, backend = start_cluster(), app.backend
     primary, key = cluster.get_primary("a"), backend.get_key_for_group("a", ".t")
     backend.add_to_chord("a", None)  # Not safe to repeat.

@@ -13,9 +13,9 @@ from celery_strategies import ImproperlyConfigured, limit
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.connect import place_worker
 from celery_strategies.broker.partitions import open_partitions
-from celery_strategies.cluster.partitions import PartitionMap
-from celery_strategies.cluster.placement import validate_placement, validate_spread_queue
-from celery_strategies.cluster.routes import find_spanning_limits
+from celery_strategies.contrib.cluster.partitions import PartitionMap
+from celery_strategies.contrib.cluster.placement import validate_placement, validate_spread_queue
+from celery_strategies.contrib.cluster.routes import find_spanning_limits
 from celery_strategies.publishing.routes import get_task_queue
 from celery_strategies.settings import LimitSettings, Settings, load_settings
 from celery_strategies.worker.selection import configure_worker

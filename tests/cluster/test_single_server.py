@@ -7,7 +7,7 @@ import sys
 
 from tests.support.worker import STARTUP_TIMEOUT
 
-FIND = "[name for name in sys.modules if name.startswith('celery_strategies.cluster')]"
+FIND = "[name for name in sys.modules if name.startswith('celery_strategies.contrib.cluster')]"
 PROJECT = f"""
 import sys
 from celery.worker.control import inspect_command

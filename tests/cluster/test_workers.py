@@ -23,7 +23,7 @@ from celery_strategies import (
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.operations.limits import get_overrides
 from celery_strategies.broker.partitions import open_partitions
-from celery_strategies.topics import EventBus
+from celery_strategies.contrib.topics import EventBus
 from tests.cluster.project import add_tasks
 from tests.support.records import get_records
 from tests.support.redis_cluster import PARTITIONS

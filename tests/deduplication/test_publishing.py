@@ -18,9 +18,9 @@ from celery_strategies.admin import Client, JobSelector
 from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import FailureCause, RequeueReason
-from celery_strategies.deduplication.models import UniqueClaim
-from celery_strategies.deduplication.stock import release_unique
-from celery_strategies.deduplication.store import await_result
+from celery_strategies.contrib.deduplication.models import UniqueClaim
+from celery_strategies.contrib.deduplication.stock import release_unique
+from celery_strategies.contrib.deduplication.store import await_result
 from tests.admin import conftest as admin_fixtures
 from tests.support.packing import read_messages
 

@@ -24,7 +24,9 @@ def read_table(first_heading):
 
 def test_redis_holds_the_job_where_the_page_says(app, redis, make_worker, monkeypatch):
     # An update would take the count to the totals.
-    monkeypatch.setattr("celery_strategies.stats.updater.UsageUpdater.run", lambda *_: iter(()))
+    monkeypatch.setattr(
+        "celery_strategies.contrib.stats.updater.UsageUpdater.run", lambda *_: iter(())
+    )
     client, steps = redis.client, []
     worker = make_worker("celery")
 

@@ -7,7 +7,7 @@ import json
 from celery_strategies import Client, checkpointed
 from celery_strategies.broker.models import CancelledJob, QueueOptions
 from celery_strategies.broker.models.records import JobRecord
-from celery_strategies.resumable import checkpointer
+from celery_strategies.contrib.resumable import checkpointer
 from celery_strategies.settings import LimitRule
 from tests.resumable import conftest as resumable_fixtures
 from tests.resumable.long_jobs import run_with_a_yield_at_each_checkpoint

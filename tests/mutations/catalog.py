@@ -74,19 +74,19 @@ MUTATIONS = {
         "fetched_at[a] < fetched_at[b]",
     ),
     "repeated-update-counts-twice": Mutation(
-        "stats/lua/add_update.lua", "tonumber(number) <= (", "tonumber(number) < ("
+        "contrib/stats/lua/add_update.lua", "tonumber(number) <= (", "tonumber(number) < ("
     ),
     "failure-loses-its-tenant": Mutation(
         "broker/lua/base/_stats.lua",
         "  count_for_tenant(queue, subqueue)",
         "  count_for_tenant(queue)",
     ),
-    "update-leaves-its-counts": Mutation("stats/lua/add_update.lua", "stats.delete(queue)"),
+    "update-leaves-its-counts": Mutation("contrib/stats/lua/add_update.lua", "stats.delete(queue)"),
     "compaction-drops-newer-updates": Mutation(
-        "stats/lua/write_usage.lua", "later_updates == ''", "true"
+        "contrib/stats/lua/write_usage.lua", "later_updates == ''", "true"
     ),
     "compaction-overwrites-another": Mutation(
-        "stats/lua/write_usage.lua", "or '') ~= version then", "or '') == 'x' then"
+        "contrib/stats/lua/write_usage.lua", "or '') ~= version then", "or '') == 'x' then"
     ),
     "bystander-is-blamed": Mutation(
         "broker/lua/workers/unregister.lua", "started_count == 1", "started_count >= 1"
@@ -124,7 +124,7 @@ MUTATIONS = {
         "broker/lua/limits/settle_cost.lua", "job.costs[limit_id] = cost"
     ),
     "paused-tenant-keeps-its-slots": Mutation(
-        "resumable/lua/checkpoint.lua", "state.is_paused or "
+        "contrib/resumable/lua/checkpoint.lua", "state.is_paused or "
     ),
     "overall-limit-ignores-queue-options": Mutation(
         "broker/lua/limits/_limits.lua",
@@ -170,7 +170,7 @@ MUTATIONS = {
         "broker/lua/finished/_failed_jobs.lua", "hooks.notify('on_ended', reservation, true)"
     ),
     "old-job-frees-newer-key": Mutation(
-        "deduplication/lua/_unique.lua", "'token') == token", "'token')"
+        "contrib/deduplication/lua/_unique.lua", "'token') == token", "'token')"
     ),
     "burst-builds-up-in-backoff": Mutation(
         "broker/lua/limits/_limits.lua",
@@ -252,10 +252,10 @@ MUTATIONS = {
         lambda config: "cut:short" in config.faults and "late" in config.acks and config.lease == 5,
     ),
     "late-checkpoint-overwrites-newer": Mutation(
-        "resumable/lua/checkpoint.lua", " and number > (reservation.checkpoint or 0)"
+        "contrib/resumable/lua/checkpoint.lua", " and number > (reservation.checkpoint or 0)"
     ),
     "yield-lets-group-go-on": Mutation(
-        "resumable/lua/yield.lua", "if reservation.ordered then", "if false then"
+        "contrib/resumable/lua/yield.lua", "if reservation.ordered then", "if false then"
     ),
     "yield-frees-lock": Mutation(
         "broker/lua/limits/_permits.lua", "running.add(limit_id, tenant, owner)"
@@ -271,39 +271,39 @@ MUTATIONS = {
         "call('SADD', keys.requeued(worker_id), reservation.tag)",
     ),
     "yield-beside-free-slot": Mutation(
-        "resumable/lua/_preemption.lua", "not workers.has_free_slot(queue)", "true"
+        "contrib/resumable/lua/_preemption.lua", "not workers.has_free_slot(queue)", "true"
     ),
     "yield-to-heavier-tenant": Mutation(
-        "resumable/lua/_preemption.lua",
+        "contrib/resumable/lua/_preemption.lua",
         "turn and holds_as_much(turn, reservation, selection, is_optional)",
         "false",
     ),
     "no-yield-to-lower-rank": Mutation(
-        "resumable/lua/_preemption.lua", "selected.rank < own_rank", "false"
+        "contrib/resumable/lua/_preemption.lua", "selected.rank < own_rank", "false"
     ),
     "yield-to-higher-rank": Mutation(
-        "resumable/lua/_preemption.lua", " and selected.rank == own_rank"
+        "contrib/resumable/lua/_preemption.lua", " and selected.rank == own_rank"
     ),
     "plain-queue-is-never-busy": Mutation(
         "broker/lua/delivery/_least_busy.lua", "reservation.limits[1] ~= limit_id", "false"
     ),
     "two-jobs-yield-for-one": Mutation(
-        "resumable/lua/_preemption.lua", "not is_claimed(queue, tag)", "true"
+        "contrib/resumable/lua/_preemption.lua", "not is_claimed(queue, tag)", "true"
     ),
     "no-yield-to-higher-priority": Mutation(
-        "resumable/lua/_preemption.lua", "priority < reservation.priority", "false"
+        "contrib/resumable/lua/_preemption.lua", "priority < reservation.priority", "false"
     ),
     "resumed-job-is-charged-again": Mutation(
         "broker/lua/delivery/acquire_limits.lua", "charged[limit.id] = 0"
     ),
     "slot-yields-without-state": Mutation(
-        "resumable/job.py",
+        "contrib/resumable/job.py",
         "latest = self._get_latest()._replace(run_time=run_time)",
         "latest = (self._initial if run_time else self._get_latest())._replace(run_time=run_time)",
         lambda config: config.sharing == "jobs" and "deploy" in config.faults,
     ),
     "slot-ignores-cancel": Mutation(
-        "resumable/job.py",
+        "contrib/resumable/job.py",
         "self._verdict in INTERRUPTIONS",
         "False",
         lambda config: config.revoke and not config.time_limits,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celery_strategies.resumable import job
+from celery_strategies.contrib.resumable import job
 from tests.broker.conftest import fleet, set_clock  # noqa: F401  # Fixtures.
 
 

@@ -37,7 +37,7 @@ from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ConnectionLost, RedisConnection
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
 from celery_strategies.broker.models import JobStage
-from celery_strategies.resumable import job as job_module
+from celery_strategies.contrib.resumable import job as job_module
 from celery_strategies.settings import load_settings
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.boot import validate_tasks

@@ -14,8 +14,8 @@ from celery_strategies.broker.models import (
     WorkerInfo,
     encode_properties,
 )
-from celery_strategies.resumable.models import Checkpoint, Competition, Verdict
-from celery_strategies.resumable.store import save_checkpoint, yield_job
+from celery_strategies.contrib.resumable.models import Checkpoint, Competition, Verdict
+from celery_strategies.contrib.resumable.store import save_checkpoint, yield_job
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
 

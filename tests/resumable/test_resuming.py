@@ -26,8 +26,8 @@ from celery_strategies import (
 )
 from celery_strategies.broker.models import RequeueReason
 from celery_strategies.consumer.outcomes import Requeued
-from celery_strategies.resumable.checkpoints import get_checkpointer
-from celery_strategies.resumable.job import JobCheckpointer
+from celery_strategies.contrib.resumable.checkpoints import get_checkpointer
+from celery_strategies.contrib.resumable.job import JobCheckpointer
 from tests.resumable.long_jobs import FAIR, of, run_out, run_with_a_yield_at_each_checkpoint, tick
 from tests.support.records import get_records
 from tests.support.waiting import sleep

@@ -52,7 +52,7 @@ def send(names, queue, by=None, **options):
 HANDLERS = """\
 import time
 from celery_strategies import limits_concurrency
-from celery_strategies.topics import EventBus
+from celery_strategies.contrib.topics import EventBus
 from proj import app, journal
 
 bus = EventBus(app)

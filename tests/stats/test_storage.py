@@ -14,15 +14,21 @@ from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
 from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.broker.operations import queries
-from celery_strategies.stats.buckets import (
+from celery_strategies.contrib.stats.buckets import (
     MAX_COUNTED_TENANTS,
     MAX_WORKERS,
     RESOLUTIONS,
     Bucket,
     Totals,
 )
-from celery_strategies.stats.models import MAX_PERIOD, Stats, Usage, UsageByTenant, WorkerUsage
-from celery_strategies.stats.store import compact_log, get_usage, send_update
+from celery_strategies.contrib.stats.models import (
+    MAX_PERIOD,
+    Stats,
+    Usage,
+    UsageByTenant,
+    WorkerUsage,
+)
+from celery_strategies.contrib.stats.store import compact_log, get_usage, send_update
 from tests.broker.fleet import FAIR, Fleet
 from tests.support.redis_server import IS_KVROCKS
 from tests.support.usage import send_usage

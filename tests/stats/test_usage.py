@@ -16,9 +16,9 @@ from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.consumer.ipc import runs
-from celery_strategies.stats import updater
-from celery_strategies.stats.buckets import Bucket
-from celery_strategies.stats.models import Usage, UsageByTenant
+from celery_strategies.contrib.stats import updater
+from celery_strategies.contrib.stats.buckets import Bucket
+from celery_strategies.contrib.stats.models import Usage, UsageByTenant
 from tests.support.usage import send_usage
 from tests.support.waiting import wait_until
 

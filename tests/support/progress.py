@@ -8,7 +8,7 @@ import time
 from typing import Any
 
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
-from celery_strategies.resumable.models import Checkpoint
+from celery_strategies.contrib.resumable.models import Checkpoint
 from tests.support.redis_server import RedisServer
 
 STATE = b"a private state!"

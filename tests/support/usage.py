@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from celery_strategies.broker.store import Store
-from celery_strategies.stats.models import UsageByTenant
-from celery_strategies.stats.store import compact_log, send_update
+from celery_strategies.contrib.stats.models import UsageByTenant
+from celery_strategies.contrib.stats.store import compact_log, send_update
 
 
 def send_usage(

@@ -15,7 +15,7 @@ from django.test import TestCase
 from django.test.utils import CaptureQueriesContext
 
 from celery_strategies import CheckpointError, checkpointed
-from celery_strategies.resumable.checkpoints import get_checkpointer
+from celery_strategies.contrib.resumable.checkpoints import get_checkpointer
 
 folder = tempfile.TemporaryDirectory()
 settings.configure(

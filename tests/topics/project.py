@@ -9,7 +9,7 @@ from typing import Any
 import redis
 from celery import Celery, Task
 
-from celery_strategies.topics import EventBus
+from celery_strategies.contrib.topics import EventBus
 from tests.support.project import make_app
 
 

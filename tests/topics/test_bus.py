@@ -10,7 +10,7 @@ from kombu import Exchange
 
 import celery_strategies
 from celery_strategies import FairShareError, ImproperlyConfigured
-from celery_strategies.topics import EventBus, matches_topic
+from celery_strategies.contrib.topics import EventBus, matches_topic
 from tests.support.waiting import wait_until
 from tests.support.worker import DATA_LOSS_WORKERS
 from tests.topics.project import add_handlers

@@ -11,7 +11,7 @@ from django.utils.functional import SimpleLazyObject
 from werkzeug.local import LocalProxy
 
 from celery_strategies import Client, ImproperlyConfigured, current_tenant, setup
-from celery_strategies.topics import EventBus
+from celery_strategies.contrib.topics import EventBus
 from celery_strategies.upstream.app import unwrap_app
 from celery_strategies.web import create_app
 

@@ -14,7 +14,7 @@ from selenium.webdriver import Chrome
 from celery_strategies.admin.diagnosis import doctor
 from celery_strategies.broker.models import ExceptionDetails, QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.broker.store import Store
-from celery_strategies.stats.models import Usage, UsageByTenant
+from celery_strategies.contrib.stats.models import Usage, UsageByTenant
 from celery_strategies.web import cache, create_app
 from celery_strategies.web.views import jobs
 from tests.admin import conftest as admin_fixtures

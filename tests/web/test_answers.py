@@ -11,7 +11,7 @@ import pytest
 
 from celery_strategies import Client, JobSelector, __version__, setup
 from celery_strategies.admin.jobs.waiting_tasks import SAMPLE_SIZE
-from celery_strategies.stats import updater
+from celery_strategies.contrib.stats import updater
 from tests.support.waiting import wait_until
 
 

@@ -19,7 +19,7 @@ from celery_strategies.admin.snapshot import (
     TenantState,
 )
 from celery_strategies.broker.operations.limits import Limit
-from celery_strategies.stats.models import Usage, UsageByTenant, UsageCounters
+from celery_strategies.contrib.stats.models import Usage, UsageByTenant, UsageCounters
 
 Key = TypeVar("Key", bound=Hashable)
 T = TypeVar("T")

@@ -53,15 +53,15 @@ from celery_strategies.broker.operations.workers import (
     get_workers,
 )
 from celery_strategies.broker.partitions import PartitionStore
-from celery_strategies.deduplication.store import count_keys
+from celery_strategies.contrib.deduplication.store import count_keys
+from celery_strategies.contrib.stats.models import DEFAULT_PERIOD, Stats, UsageByTenant
+from celery_strategies.contrib.stats.store import get_usage
 from celery_strategies.errors import truncate_line
 from celery_strategies.publishing.limits import find_declared_rule
 from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.settings import LimitRule, read_settings
 from celery_strategies.settings.loader import read_settings_ignoring_conflicts
 from celery_strategies.settings.models import DEFAULT_PARTITION
-from celery_strategies.stats.models import DEFAULT_PERIOD, Stats, UsageByTenant
-from celery_strategies.stats.store import get_usage
 
 #: A database with more keys, such as results, is scanned for queues only on request.
 MAX_SCANNED_KEYS = 100_000

@@ -19,8 +19,8 @@ from celery_strategies.admin.snapshot import Queue, Snapshot, TenantState, Wait
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.partitions import PartitionStore
+from celery_strategies.contrib.stats.models import Usage, UsageByTenant
 from celery_strategies.settings import read_settings_ignoring_conflicts
-from celery_strategies.stats.models import Usage, UsageByTenant
 
 #: The overview lists this many tenants: those of its chart, and others for their waits.
 MAX_LISTED = 7

@@ -27,9 +27,9 @@ from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.operations.workers import RegisteredWorker, RunningJob
 from celery_strategies.broker.partitions import PartitionStore
-from celery_strategies.stats.buckets import RESOLUTIONS
-from celery_strategies.stats.models import UsageByTenant
-from celery_strategies.stats.store import get_usage
+from celery_strategies.contrib.stats.buckets import RESOLUTIONS
+from celery_strategies.contrib.stats.models import UsageByTenant
+from celery_strategies.contrib.stats.store import get_usage
 from celery_strategies.utils import batched
 from celery_strategies.worker.checks.registry import Finding, register
 from celery_strategies.worker.checks.server import Poll

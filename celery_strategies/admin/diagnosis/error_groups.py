@@ -28,8 +28,8 @@ from celery_strategies.admin.formatting import (
     format_subjects,
     format_task,
 )
+from celery_strategies.contrib.stats.models import Stats, UsageByTenant, add_up_by_name
 from celery_strategies.errors import truncate_line
-from celery_strategies.stats.models import Stats, UsageByTenant, add_up_by_name
 from celery_strategies.worker.checks.registry import Finding
 
 #: The error of a job whose process has died.

@@ -24,7 +24,7 @@ from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.models import STARVATION_REMEDY
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.workers import RegisteredWorker
-from celery_strategies.stats.models import DEFAULT_PERIOD, WorkerUsage
+from celery_strategies.contrib.stats.models import DEFAULT_PERIOD, WorkerUsage
 from celery_strategies.worker.checks.registry import Finding, register
 
 #: This many pauses are named. One more finding counts the others.

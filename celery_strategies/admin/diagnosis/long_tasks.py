@@ -24,11 +24,11 @@ from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.constants import BROADCAST_PREFIX, DIRECT_QUEUE_SUFFIX
 from celery_strategies.broker.models.stats import BOUNDS
 from celery_strategies.broker.partitions import PartitionStore
+from celery_strategies.contrib.stats.models import MAX_PERIOD, Stats, UsageByTenant
+from celery_strategies.contrib.stats.store import get_usage
 from celery_strategies.publishing.limits import has_limits
 from celery_strategies.publishing.routes import get_task_queue
 from celery_strategies.settings import Settings
-from celery_strategies.stats.models import MAX_PERIOD, Stats, UsageByTenant
-from celery_strategies.stats.store import get_usage
 from celery_strategies.worker.checks.registry import Finding, register
 
 #: A short task takes at most this part of the run time of the task that uses the most slot time.

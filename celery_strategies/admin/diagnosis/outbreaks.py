@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 
 from celery_strategies.admin.diagnosis.evidence import MIN_DEVIATIONS, count_deviations
 from celery_strategies.admin.snapshot import Snapshot
-from celery_strategies.stats.models import Stats, UsageByTenant, add_up_by_name
+from celery_strategies.contrib.stats.models import Stats, UsageByTenant, add_up_by_name
 
 Scope = Literal["task", "worker", "all"]
 

@@ -23,7 +23,7 @@ def check_partition_placement(
 ) -> Iterator[Finding]:
     """Report the settings that cannot span partitions, and how the partitions are placed on the shards."""
     if store.partition is not None:
-        from celery_strategies.cluster.checks import check_placement
+        from celery_strategies.contrib.cluster.checks import check_placement
 
         with_workers = {
             name for name, partition in snapshot.partitions.items() if partition.workers

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from celery_strategies.admin.formatting import build_command, format_age, format_names
 from celery_strategies.admin.snapshot import Snapshot
+from celery_strategies.contrib.stats.models import Refusals
 from celery_strategies.errors import truncate_line
-from celery_strategies.stats.models import Refusals
 from celery_strategies.worker.checks.registry import Finding, register
 
 #: The finding lasts for this many seconds after a tenant's last refused call.

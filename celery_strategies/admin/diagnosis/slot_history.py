@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from celery_strategies.admin.snapshot import Queue
 from celery_strategies.broker.operations.workers import RegisteredWorker
-from celery_strategies.stats.models import UsageByTenant, WorkerUsage
+from celery_strategies.contrib.stats.models import UsageByTenant, WorkerUsage
 
 #: A worker sends at least four heartbeats in a lease. After this part of one, it has missed a heartbeat.
 MAX_SILENCE = 1 / 3

@@ -52,8 +52,8 @@ from celery_strategies.broker.operations.workers import (
 )
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.broker.queues import build_queue_options
-from celery_strategies.deduplication.models import UniqueClaim
-from celery_strategies.deduplication.store import get_key
+from celery_strategies.contrib.deduplication.models import UniqueClaim
+from celery_strategies.contrib.deduplication.store import get_key
 from celery_strategies.settings import read_settings
 from celery_strategies.settings.loader import uses_package
 from celery_strategies.utils import batched

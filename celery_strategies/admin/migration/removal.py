@@ -13,8 +13,8 @@ from celery_strategies.admin.snapshot import FINISHED_STATES, Snapshot
 from celery_strategies.broker.models import RecordState
 from celery_strategies.broker.operations import queries, removal
 from celery_strategies.broker.partitions import PartitionStore
+from celery_strategies.contrib.topics.store import KEY as SUBSCRIPTIONS_KEY
 from celery_strategies.errors import StrategiesError
-from celery_strategies.topics.store import KEY as SUBSCRIPTIONS_KEY
 from celery_strategies.utils import format_count
 
 #: The keys that no script uses, and that therefore have no template.

@@ -22,8 +22,8 @@ from celery_strategies.admin.diagnosis.factors.models import MIN_WAIT, Backlog, 
 from celery_strategies.admin.diagnosis.failures import MAX_READ_JOBS
 from celery_strategies.admin.diagnosis.outbreaks import Outcomes, find_outbreaks
 from celery_strategies.admin.diagnosis.slot_history import SlotHistory
-from celery_strategies.stats.buckets import RESOLUTIONS
-from celery_strategies.stats.models import (
+from celery_strategies.contrib.stats.buckets import RESOLUTIONS
+from celery_strategies.contrib.stats.models import (
     DEFAULT_PERIOD,
     Stats,
     Usage,
@@ -31,7 +31,7 @@ from celery_strategies.stats.models import (
     WorkerUsage,
     add_up_by_name,
 )
-from celery_strategies.stats.updater import UPDATE_INTERVAL
+from celery_strategies.contrib.stats.updater import UPDATE_INTERVAL
 
 #: The Unix time at which the first workers start, apart from a random offset.
 EPOCH = 1_800_000_000

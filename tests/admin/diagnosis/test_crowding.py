@@ -27,8 +27,8 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.cli import strategies
+from celery_strategies.contrib.stats.models import Usage, UsageByTenant
 from celery_strategies.settings import LimitRule
-from celery_strategies.stats.models import Usage, UsageByTenant
 from tests.support.usage import send_usage
 
 TENANTS = QueueOptions(tenant_header="fair_key", weight_header="fair_weight")

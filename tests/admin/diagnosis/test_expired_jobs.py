@@ -11,8 +11,8 @@ import pytest
 from celery import signals
 
 from celery_strategies.admin.diagnosis.outbreaks import Outcomes, find_expiring_tasks
-from celery_strategies.stats.models import Stats, UsageByTenant
-from celery_strategies.stats.store import get_usage
+from celery_strategies.contrib.stats.models import Stats, UsageByTenant
+from celery_strategies.contrib.stats.store import get_usage
 from tests.admin.test_exporter import scrape
 
 

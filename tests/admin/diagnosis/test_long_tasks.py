@@ -10,8 +10,8 @@ from celery import Celery
 
 from celery_strategies.admin.diagnosis.doctor import run_checks
 from celery_strategies.broker.models import QueueOptions
+from celery_strategies.contrib.stats.models import Stats, Usage, UsageByTenant
 from celery_strategies.settings import LimitRule, read_settings
-from celery_strategies.stats.models import Stats, Usage, UsageByTenant
 from tests.support.usage import send_usage
 from tests.support.waiting import wait_until
 

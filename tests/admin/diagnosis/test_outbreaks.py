@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celery_strategies.admin.diagnosis.outbreaks import Outcomes, find_outbreaks, find_retry_storms
-from celery_strategies.stats.models import Stats, UsageByTenant
+from celery_strategies.contrib.stats.models import Stats, UsageByTenant
 
 
 def build_outcomes(earlier: Stats, recent: Stats) -> Outcomes:

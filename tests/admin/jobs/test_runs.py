@@ -10,8 +10,8 @@ from celery.exceptions import Reject
 from celery_strategies import Backoff, Client, JobSelector, checkpointed, setup
 from celery_strategies.broker.constants import EARLIER_RUNS_PROPERTY, MAX_RUNS
 from celery_strategies.broker.models.runs import EarlierRuns
+from celery_strategies.contrib.resumable import job as resumable_job
 from celery_strategies.errors import StrategiesError
-from celery_strategies.resumable import job as resumable_job
 from tests.support.packing import read_jobs
 from tests.support.waiting import wait_until
 

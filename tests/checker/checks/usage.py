@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from celery_strategies.stats.updater import UPDATE_INTERVAL
+from celery_strategies.contrib.stats.updater import UPDATE_INTERVAL
 from tests.checker.history import HANDOVER, History, Run, Violation, get_span
 from tests.checker.spans import Span, advance
 

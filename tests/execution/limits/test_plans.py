@@ -9,7 +9,7 @@ import pytest
 from celery import chain
 
 from celery_strategies import FairShareError, Tenant, publish
-from celery_strategies.topics import EventBus
+from celery_strategies.contrib.topics import EventBus
 
 
 def get_headers(redis, queue: str = "jobs") -> list[tuple[object, object]]:

@@ -8,7 +8,7 @@ from enum import Enum, auto
 from typing import Literal, NamedTuple
 
 from celery_strategies.admin.diagnosis.slot_history import SlotHistory
-from celery_strategies.stats.models import UsageByTenant
+from celery_strategies.contrib.stats.models import UsageByTenant
 
 Factor = Literal["arrivals", "run times", "slots"]
 

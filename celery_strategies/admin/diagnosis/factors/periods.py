@@ -10,7 +10,7 @@ from functools import cached_property
 
 from celery_strategies.admin.diagnosis.factors.models import Backlog
 from celery_strategies.admin.formatting import format_duration
-from celery_strategies.stats.models import (
+from celery_strategies.contrib.stats.models import (
     Histogram,
     Stats,
     UsageByTenant,

@@ -28,7 +28,7 @@ from celery_strategies.admin.diagnosis.factors.models import (
 from celery_strategies.admin.diagnosis.factors.periods import Period, Periods
 from celery_strategies.admin.formatting import build_command, format_run_times, format_subjects
 from celery_strategies.broker.models.stats import BOUNDS
-from celery_strategies.stats.models import Histogram, Stats, UsageByTenant
+from celery_strategies.contrib.stats.models import Histogram, Stats, UsageByTenant
 
 #: This many recent seconds are compared first, so that an old backlog does not hide a new change.
 RECENT_SECONDS = 60

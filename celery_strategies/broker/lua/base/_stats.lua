@@ -1,4 +1,4 @@
--- Count how the jobs of each queue end, until the next update takes the counts (see stats/store.py). Only scripts see
+-- Count how the jobs of each queue end, until the next update takes the counts (see contrib/stats/store.py). Only scripts see
 -- all outcomes, since a job also fails when its worker dies.
 --
 -- One hash has a field `<counter>:<run time bucket>:<task>` for each count, and `run_time::<task>` for the total run
@@ -40,7 +40,7 @@ function stats.record(queue, stats_entry, subqueue)
   end
 end
 
--- Add 1 to a counter of a task. `Stats` in stats/models.py lists the counters.
+-- Add 1 to a counter of a task. `Stats` in contrib/stats/models.py lists the counters.
 function stats.count(queue, counter, task)
   stats.record(queue, '0 ' .. counter .. '::' .. require('text').cut(task, constants.MAX_TASK_NAME_BYTES))
 end

@@ -7,7 +7,7 @@ from typing import Any
 from celery_strategies.broker.models import DeliveryTag
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.store.base import encode_queues, encode_ranks
-from celery_strategies.resumable.models import Competition, Verdict
+from celery_strategies.contrib.resumable.models import Competition, Verdict
 from celery_strategies.strategies import get_deciding_fact
 
 

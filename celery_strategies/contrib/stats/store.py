@@ -25,9 +25,9 @@ from celery_strategies.broker.constants import (
     REFUSALS_FIELD,
 )
 from celery_strategies.broker.store import Store
-from celery_strategies.stats.buckets import RESOLUTIONS, Bucket, Resolution, Totals
-from celery_strategies.stats.keys import TEMPLATES
-from celery_strategies.stats.models import (
+from celery_strategies.contrib.stats.buckets import RESOLUTIONS, Bucket, Resolution, Totals
+from celery_strategies.contrib.stats.keys import TEMPLATES
+from celery_strategies.contrib.stats.models import (
     Refusals,
     Stats,
     Usage,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from celery import Celery
 
 from celery_strategies.consumer.features import Feature
-from celery_strategies.deduplication import declarations
+from celery_strategies.contrib.deduplication import declarations
 from celery_strategies.settings import Settings
 
 if TYPE_CHECKING:
@@ -20,22 +20,22 @@ class Deduplication(Feature["TaskDelivery", "Gate"]):
     """Let a job claim its key when it starts, on our workers and on stock ones."""
 
     def preload(self) -> None:
-        import celery_strategies.deduplication.worker  # noqa: F401
+        import celery_strategies.contrib.deduplication.worker  # noqa: F401
 
     def validate_tasks(self, app: Celery, settings: Settings) -> None:
         declarations.validate_tasks(app)
 
     def prepare_stock_worker(self) -> None:
-        from celery_strategies.deduplication.stock import prepare_stock_worker
+        from celery_strategies.contrib.deduplication.stock import prepare_stock_worker
 
         prepare_stock_worker()
 
     def get_gates(self) -> Iterable[Gate]:
-        from celery_strategies.deduplication.worker import claim_start
+        from celery_strategies.contrib.deduplication.worker import claim_start
 
         return (claim_start,)
 
     def on_open(self, delivery: TaskDelivery) -> None:
-        from celery_strategies.deduplication.worker import add_debounce_lock
+        from celery_strategies.contrib.deduplication.worker import add_debounce_lock
 
         add_debounce_lock(delivery)

@@ -8,8 +8,8 @@ from celery import Celery
 from kombu import Producer
 
 from celery_strategies.consumer.features import Feature
-from celery_strategies.topics import get_handlers, get_subscriptions
-from celery_strategies.topics.store import SubscriptionStore
+from celery_strategies.contrib.topics import get_handlers, get_subscriptions
+from celery_strategies.contrib.topics.store import SubscriptionStore
 
 
 class Topics(Feature[Any, Any]):

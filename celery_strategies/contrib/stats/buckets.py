@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
-from celery_strategies.stats.models import (
+from celery_strategies.contrib.stats.models import (
     MAX_PERIOD,
     Refusals,
     Stats,

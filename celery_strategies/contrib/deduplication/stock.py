@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from celery import signals
 
 from celery_strategies.broker.publish import run_script
-from celery_strategies.deduplication.models import UniqueClaim
+from celery_strategies.contrib.deduplication.models import UniqueClaim
 from celery_strategies.upstream import app as upstream
 from celery_strategies.upstream import patches
 

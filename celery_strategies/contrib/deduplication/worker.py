@@ -11,9 +11,9 @@ from celery.worker.request import Request
 
 from celery_strategies.broker.models import TaskLimit
 from celery_strategies.consumer.outcomes import Outcome, Throttled
-from celery_strategies.deduplication.models import AWAITED_HEADER, UniqueClaim
-from celery_strategies.deduplication.publisher import has_readable_results, has_result
-from celery_strategies.deduplication.store import await_result, start_unique
+from celery_strategies.contrib.deduplication.models import AWAITED_HEADER, UniqueClaim
+from celery_strategies.contrib.deduplication.publisher import has_readable_results, has_result
+from celery_strategies.contrib.deduplication.store import await_result, start_unique
 from celery_strategies.settings import LimitRule
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.execution.admission import Call

@@ -26,18 +26,26 @@ from celery_strategies.broker.connection import REDIRECT_DELAY, RefusedError
 from celery_strategies.broker.idle_connections import watch_pool
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.store import Store
-from celery_strategies.cluster import routes
-from celery_strategies.cluster.clients import RetryingClient
-from celery_strategies.cluster.nodes import (
+from celery_strategies.contrib.cluster import routes
+from celery_strategies.contrib.cluster.clients import RetryingClient
+from celery_strategies.contrib.cluster.nodes import (
     Address,
     Cluster,
     ClusterConnection,
     ClusterSSLConnection,
     get_slot,
 )
-from celery_strategies.cluster.partitions import PARTITION_OPTION, PartitionMap, get_partition
-from celery_strategies.cluster.placement import place_in_partition, validate_placement
-from celery_strategies.cluster.stores import ClusterPartitions, copy_pauses, get_confining_options
+from celery_strategies.contrib.cluster.partitions import (
+    PARTITION_OPTION,
+    PartitionMap,
+    get_partition,
+)
+from celery_strategies.contrib.cluster.placement import place_in_partition, validate_placement
+from celery_strategies.contrib.cluster.stores import (
+    ClusterPartitions,
+    copy_pauses,
+    get_confining_options,
+)
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.publishing.tenant import PARTITION_KEY_PROPERTY
 from celery_strategies.settings import CLUSTER_SCHEMES, Settings, WorkerPlacement

@@ -20,10 +20,10 @@ from decimal import Decimal
 from typing import Any, Generic, TypeVar
 from uuid import UUID
 
+from celery_strategies.contrib.resumable.checkpointer import Loop
+from celery_strategies.contrib.resumable.checkpoints import get_checkpointer
+from celery_strategies.contrib.resumable.querysets import KeysetPaginator, is_queryset
 from celery_strategies.errors import CheckpointError
-from celery_strategies.resumable.checkpointer import Loop
-from celery_strategies.resumable.checkpoints import get_checkpointer
-from celery_strategies.resumable.querysets import KeysetPaginator, is_queryset
 
 T = TypeVar("T")
 

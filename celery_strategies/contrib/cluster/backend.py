@@ -17,9 +17,9 @@ from celery.backends import redis as celery_redis
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.url import maybe_sanitize_url
 
-from celery_strategies.cluster.clients import RoutingClient, skipping_unavailable
-from celery_strategies.cluster.nodes import Cluster
-from celery_strategies.cluster.transport import parse_seeds
+from celery_strategies.contrib.cluster.clients import RoutingClient, skipping_unavailable
+from celery_strategies.contrib.cluster.nodes import Cluster
+from celery_strategies.contrib.cluster.transport import parse_seeds
 from celery_strategies.settings import CLUSTER_SCHEMES
 
 #: The shortest time between two polls of the results that a process waits for, in seconds.

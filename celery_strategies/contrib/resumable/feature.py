@@ -20,34 +20,34 @@ class ResumableJobs(Feature["TaskDelivery", "Gate"]):
     """Give each job its checkpoint, and validate the options of resumable tasks."""
 
     def preload(self) -> None:
-        import celery_strategies.resumable.job  # noqa: F401
+        import celery_strategies.contrib.resumable.job  # noqa: F401
 
     def validate_tasks(self, app: Celery, settings: Settings) -> None:
-        from celery_strategies.resumable.options import validate_tasks
+        from celery_strategies.contrib.resumable.options import validate_tasks
 
         validate_tasks(app, settings)
 
     def check_tasks(self, app: Celery, settings: Settings) -> Iterable[tuple[str, str]]:
-        from celery_strategies.resumable.options import check_options
+        from celery_strategies.contrib.resumable.options import check_options
 
         return check_options(app, settings)
 
     def prepare_task(self, task: Task) -> None:
-        from celery_strategies.resumable.job import observe_before_start
+        from celery_strategies.contrib.resumable.job import observe_before_start
 
         observe_before_start(task)
 
     def on_open(self, delivery: TaskDelivery) -> None:
-        from celery_strategies.resumable.job import read_yield
+        from celery_strategies.contrib.resumable.job import read_yield
 
         read_yield(delivery)
 
     def on_start(self, delivery: TaskDelivery) -> None:
-        from celery_strategies.resumable.job import attach_checkpointer
+        from celery_strategies.contrib.resumable.job import attach_checkpointer
 
         attach_checkpointer(delivery)
 
     def get_lost_job_properties(self, envelope: Envelope) -> Mapping[str, object]:
-        from celery_strategies.resumable.job import get_saved_properties
+        from celery_strategies.contrib.resumable.job import get_saved_properties
 
         return get_saved_properties(envelope)

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from celery_strategies.broker.models import DeliveryTag
 from celery_strategies.broker.store import Store
-from celery_strategies.deduplication.keys import TEMPLATES
-from celery_strategies.deduplication.models import UniqueClaim
+from celery_strategies.contrib.deduplication.keys import TEMPLATES
+from celery_strategies.contrib.deduplication.models import UniqueClaim
 
 
 class StoredKey(NamedTuple):

@@ -7,10 +7,10 @@ from typing import Any
 
 from kombu.serialization import prepare_accept_content
 
+from celery_strategies.contrib.resumable.checkpointer import Checkpointer
+from celery_strategies.contrib.resumable.job import get_job_checkpointer
+from celery_strategies.contrib.resumable.models import Checkpoint
 from celery_strategies.errors import CheckpointError
-from celery_strategies.resumable.checkpointer import Checkpointer
-from celery_strategies.resumable.job import get_job_checkpointer
-from celery_strategies.resumable.models import Checkpoint
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.upstream.app import task_stack
 from celery_strategies.utils import is_number

@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple, overload
 
 from celery import Celery
 
-from celery_strategies.deduplication.models import UniqueMode
+from celery_strategies.contrib.deduplication.models import UniqueMode
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.publishing.declarations import Target, build_decorator, validate_wrappers
 from celery_strategies.upstream import patches

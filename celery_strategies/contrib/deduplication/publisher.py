@@ -28,8 +28,8 @@ from celery_strategies.broker.constants import (
     UNRESOLVED_HEADER,
 )
 from celery_strategies.broker.publish import choose_partition_prefix, run_script
-from celery_strategies.deduplication.declarations import UNIQUE_ATTRIBUTE, UniqueDeclaration
-from celery_strategies.deduplication.models import AWAITED_HEADER, UniqueClaim, UniqueMode
+from celery_strategies.contrib.deduplication.declarations import UNIQUE_ATTRIBUTE, UniqueDeclaration
+from celery_strategies.contrib.deduplication.models import AWAITED_HEADER, UniqueClaim, UniqueMode
 from celery_strategies.errors import UniqueKeyError, truncate_line
 from celery_strategies.publishing.arguments import get_signature
 from celery_strategies.publishing.batch import copy_result, current_batch

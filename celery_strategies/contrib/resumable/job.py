@@ -40,6 +40,10 @@ from celery_strategies.consumer.outcomes import (
     Outcome,
     Requeued,
 )
+from celery_strategies.contrib.resumable.checkpointer import NO_STATE, Checkpointer, Loop
+from celery_strategies.contrib.resumable.models import Checkpoint, Competition, Verdict
+from celery_strategies.contrib.resumable.options import get_checkpoint_timeout, get_time_slice
+from celery_strategies.contrib.resumable.store import save_checkpoint, yield_job
 from celery_strategies.errors import (
     BacklogFullError,
     CheckpointError,
@@ -48,10 +52,6 @@ from celery_strategies.errors import (
     JobYielded,
 )
 from celery_strategies.publishing.backlog_limit import get_run
-from celery_strategies.resumable.checkpointer import NO_STATE, Checkpointer, Loop
-from celery_strategies.resumable.models import Checkpoint, Competition, Verdict
-from celery_strategies.resumable.options import get_checkpoint_timeout, get_time_slice
-from celery_strategies.resumable.store import save_checkpoint, yield_job
 from celery_strategies.strategies import get_deciding_fact
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.execution import coroutines

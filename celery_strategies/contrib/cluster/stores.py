@@ -22,14 +22,14 @@ from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.partitions import Partitions, PartitionStore
 from celery_strategies.broker.store import Store
-from celery_strategies.cluster import routes
-from celery_strategies.cluster.nodes import (
+from celery_strategies.contrib.cluster import routes
+from celery_strategies.contrib.cluster.nodes import (
     CLUSTER_ERRORS,
     Cluster,
     get_slot,
     parse_failover_timeout,
 )
-from celery_strategies.cluster.partitions import (
+from celery_strategies.contrib.cluster.partitions import (
     BASE_PREFIX_OPTION,
     PARTITION_OPTION,
     get_partition,

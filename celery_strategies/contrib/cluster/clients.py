@@ -15,7 +15,12 @@ from redis import exceptions
 
 from celery_strategies.broker.connection import RefusedError
 from celery_strategies.broker.idle_connections import watch_pool
-from celery_strategies.cluster.nodes import Address, Cluster, ClusterUnreachableError, get_slot
+from celery_strategies.contrib.cluster.nodes import (
+    Address,
+    Cluster,
+    ClusterUnreachableError,
+    get_slot,
+)
 
 T = TypeVar("T")
 

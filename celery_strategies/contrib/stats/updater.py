@@ -14,8 +14,8 @@ from celery_strategies.broker.store import Store
 from celery_strategies.consumer.features import Duty, Feature
 from celery_strategies.consumer.ipc.runs import Expiry
 from celery_strategies.consumer.ipc.shared import SharedState
-from celery_strategies.stats.models import Usage, UsageByTenant, WorkerUsage
-from celery_strategies.stats.store import (
+from celery_strategies.contrib.stats.models import Usage, UsageByTenant, WorkerUsage
+from celery_strategies.contrib.stats.store import (
     compact_log,
     find_backlogs,
     find_unsettled_queues,

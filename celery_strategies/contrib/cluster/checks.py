@@ -11,11 +11,11 @@ from celery import Celery
 from kombu import Queue
 
 from celery_strategies.broker.partitions import PartitionStore
-from celery_strategies.cluster.nodes import CLUSTER_ERRORS, Address, Cluster, get_slot
-from celery_strategies.cluster.partitions import PartitionMap
-from celery_strategies.cluster.placement import validate_spread_queue
-from celery_strategies.cluster.routes import find_spanning_limits
-from celery_strategies.cluster.stores import ClusterPartitions
+from celery_strategies.contrib.cluster.nodes import CLUSTER_ERRORS, Address, Cluster, get_slot
+from celery_strategies.contrib.cluster.partitions import PartitionMap
+from celery_strategies.contrib.cluster.placement import validate_spread_queue
+from celery_strategies.contrib.cluster.routes import find_spanning_limits
+from celery_strategies.contrib.cluster.stores import ClusterPartitions
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import Settings
 from celery_strategies.settings.models import DEFAULT_PARTITION

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from celery import Celery, Task
 
 from celery_strategies.broker.models import LimitId
-from celery_strategies.cluster.partitions import PartitionMap
+from celery_strategies.contrib.cluster.partitions import PartitionMap
 from celery_strategies.errors import ImproperlyConfigured, UniqueKeyError
 from celery_strategies.publishing.limits import get_limit_names, get_rate_limit
 from celery_strategies.publishing.routes import get_task_queue

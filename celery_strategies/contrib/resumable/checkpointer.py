@@ -13,9 +13,9 @@ from kombu.exceptions import ContentDisallowed, DecodeError, EncodeError
 from kombu.serialization import dumps, loads
 from kombu.utils.encoding import ensure_bytes
 
+from celery_strategies.contrib.resumable.models import Checkpoint
+from celery_strategies.contrib.resumable.options import is_resumable
 from celery_strategies.errors import CheckpointError, truncate_line
-from celery_strategies.resumable.models import Checkpoint
-from celery_strategies.resumable.options import is_resumable
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.execution import django
 from celery_strategies.worker.execution.coroutines import DONE

@@ -15,13 +15,13 @@ from kombu import Connection, Queue
 
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.queues import build_queue_options, is_broadcast
-from celery_strategies.cluster.partitions import PartitionMap, get_partition_map
-from celery_strategies.cluster.routes import (
+from celery_strategies.contrib.cluster.partitions import PartitionMap, get_partition_map
+from celery_strategies.contrib.cluster.routes import (
     can_span_partitions,
     describe_foreign_limits,
     find_spanning_limits,
 )
-from celery_strategies.cluster.stores import ClusterPartitions, get_confining_options
+from celery_strategies.contrib.cluster.stores import ClusterPartitions, get_confining_options
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.settings import Settings, WorkerPlacement
 from celery_strategies.settings.models import DEFAULT_PARTITION, MAPPING_SETTING
