@@ -26,9 +26,9 @@ from celery import Celery
 
 from benchmarks import deployment
 from benchmarks.workers import STARTS_KEY, run_redis, run_worker
+from celery_strategies.admin.simulation.replay import LoggedJob, Waits, find_light_tenants, read_log
 from celery_strategies.errors import StrategiesError
 from celery_strategies.settings.loader import RECOMMENDED
-from celery_strategies.simulation.replay import LoggedJob, Waits, find_light_tenants, read_log
 from tests.support.waiting import wait_until
 
 NAMES = ("deployment", "flood", "trickle", "long")

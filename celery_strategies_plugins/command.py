@@ -68,10 +68,10 @@ class _Parameters(list[click.Parameter]):
 
 
 class _LazyCommand(click.Command):
-    """Stands for :data:`celery_strategies.cli.strategies`, which is imported when it is called."""
+    """Stands for :data:`celery_strategies.admin.cli.strategies`, which is imported when it is called."""
 
     def make_context(self, *args: Any, **kwargs: Any) -> click.Context:
-        from celery_strategies import cli
+        from celery_strategies.admin import cli
 
         cli.strategies.params = list(self.params)
         return cli.strategies.make_context(*args, **kwargs)

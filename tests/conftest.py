@@ -22,8 +22,8 @@ from redis import VERSION as REDIS_PY_VERSION
 from redis import Redis
 from redis.client import PubSub
 
+from celery_strategies.admin.cli import strategies
 from celery_strategies.admin.diagnosis import doctor
-from celery_strategies.cli import strategies
 from celery_strategies.publishing import validation
 from celery_strategies.utils import override_item
 from celery_strategies.worker import checks

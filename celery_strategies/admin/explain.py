@@ -32,6 +32,7 @@ from celery_strategies.admin.jobs.custom_states import read_stored_states
 from celery_strategies.admin.jobs.search import SHORT_ID_PATTERN
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job
+from celery_strategies.admin.simulation.fair_share import is_passed_over, select_first
 from celery_strategies.admin.snapshot import FINISHED_STATES, JobState, Queue, Snapshot
 from celery_strategies.broker.constants import LOCK_TTL_MS, MIN_RUNNING_FOR_EXEMPTION
 from celery_strategies.broker.models import CancelReason, DeliveryTag, LimitId
@@ -46,7 +47,6 @@ from celery_strategies.broker.operations.queries import (
 from celery_strategies.broker.operations.workers import RegisteredWorker, RunningJob
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.errors import StrategiesError
-from celery_strategies.simulation.fair_share import is_passed_over, select_first
 from celery_strategies.strategies import STRATEGIES, Facts, number_ranks, order_queues
 
 

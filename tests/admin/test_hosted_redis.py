@@ -6,8 +6,8 @@ import json
 
 import pytest
 
+from celery_strategies.admin.cli import COMMANDS
 from celery_strategies.broker.connection import RedisConnection
-from celery_strategies.cli import COMMANDS
 from celery_strategies.worker import checks
 from tests.admin.test_exporter import scrape
 from tests.support.waiting import wait_until

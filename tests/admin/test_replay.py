@@ -11,10 +11,10 @@ from dataclasses import replace
 import pytest
 
 from celery_strategies import setup
+from celery_strategies.admin.simulation.fair_share import FairQueue
+from celery_strategies.admin.simulation.replay import LoggedJob, read_log, replay_log
+from celery_strategies.admin.simulation.worker import SimulatedWorker
 from celery_strategies.errors import StrategiesError
-from celery_strategies.simulation.fair_share import FairQueue
-from celery_strategies.simulation.replay import LoggedJob, read_log, replay_log
-from celery_strategies.simulation.worker import SimulatedWorker
 from tests.broker.fleet import FAIR, Fleet
 
 pytestmark = pytest.mark.slow

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from celery import Celery
 
-from celery_strategies import cli
-from celery_strategies.cli.jobs import jobs
-from celery_strategies.web import auth, create_app
+from celery_strategies.admin import cli
+from celery_strategies.admin.cli.jobs import jobs
+from celery_strategies.admin.web import auth, create_app
 from tests.apps import operations
 from tests.apps.notes import NOTES, read_notes
 from tests.apps.producer import REMINDERS

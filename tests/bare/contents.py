@@ -14,7 +14,7 @@ from tests.bare.environment import Shell
 #: The modules and packages that need more than the package requires, and the extra that provides it.
 OPTIONAL_MODULES = {
     "celery_strategies.admin.exporter": "metrics",
-    "celery_strategies.web": "web",
+    "celery_strategies.admin.web": "web",
     "celery_strategies.worker.pools.asyncio": "asyncio",
     "celery_strategies.worker.pools.eventlet": "eventlet",
     "celery_strategies.worker.pools.gevent": "gevent",

@@ -18,7 +18,7 @@ fail.apply_async(["bolt"], task_id="failed")
 print(report.apply_async(["acme"], task_id="done").get(timeout=60), wait.delay("acme").get(timeout=60))
 """
 LIST_PAGES = """
-from celery_strategies.web import auth, create_app
+from celery_strategies.admin.web import auth, create_app
 from proj import app
 for rule in create_app(app, authenticator=auth.local).url_map.iter_rules():
     if "GET" in rule.methods and rule.endpoint != "static":
@@ -90,6 +90,6 @@ def test_the_dashboard_serves_each_page_and_static_file(shell):
     pages = {path: fetch(f"{url}{path}?{QUERIES.get(path, '')}") for path in paths}
     assert b"ValueError" in pages["/job"]
     assert b"celery@bare" in pages["/workers"]
-    static = ROOT / "celery_strategies/web/static"
+    static = ROOT / "celery_strategies/admin/web/static"
     for file in filter(lambda path: path.is_file(), static.rglob("*")):
         assert fetch(f"{url}/static/{file.relative_to(static)}") == file.read_bytes()

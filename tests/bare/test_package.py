@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import pytest
 
-from celery_strategies.cli import strategies
+from celery_strategies.admin.cli import strategies
 from tests.bare.contents import check_contents
 from tests.bare.environment import Shell, in_environments
 from tests.docs.page import parse_examples
@@ -52,7 +52,7 @@ AFTER_THE_WORKER = [("rollback", "", "1 job moved"), ("remove-data", "--force", 
 #: Runs each command in a forked child. The imports that all commands share would take most of the time.
 RUN_COMMANDS = """
 import gc, os, sys
-import celery.bin.celery, celery_strategies.cli
+import celery.bin.celery, celery_strategies.admin.cli
 from celery.__main__ import main
 
 gc.freeze()  # Or each child would copy all objects, in its last collection.
@@ -155,5 +155,5 @@ def test_a_pool_names_the_extra_that_it_lacks(shell, pool):
 
 @in_environments("")
 def test_an_app_that_mounts_the_dashboard_is_told_the_extra(shell):
-    output = shell.python("from celery_strategies.web import auth, create_app", exit_code=1)
+    output = shell.python("from celery_strategies.admin.web import auth, create_app", exit_code=1)
     assert output.splitlines()[-1] == f"ImportError: the dashboard {describe_extra('web')}"

@@ -27,9 +27,9 @@ from typing import NamedTuple, Protocol
 
 from celery import Celery
 
+from celery_strategies.admin.simulation.replay import Waits
 from celery_strategies.broker.models import WorkerInfo
 from celery_strategies.settings import Settings
-from celery_strategies.simulation.replay import Waits
 from celery_strategies.strategies import STRATEGIES, Strategy
 from tests.broker.fleet import FAIR, KEYS, Fleet, build_message
 from tests.support.clock import Clock

@@ -38,7 +38,7 @@ PRELOADED_MODULES = (
     "celery.worker.components",
     "celery.worker.strategy",
     "kombu.transport.redis",
-    "celery_strategies.cli",
+    "celery_strategies.admin.cli",
     "celery_strategies.worker.boot",
 )
 #: Seconds between the starts of two seeds, which need the most CPU time at their beginning.

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from celery_strategies import cli
+from celery_strategies.admin import cli
 from tests.support.worker import PYTHONPATH
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,7 @@ import signal
 import click
 import pytest
 
-from celery_strategies.cli import servers
+from celery_strategies.admin.cli import servers
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_an_error_cleans_names_and_quotes_them_in_its_command(command, make_work
 
 
 def test_the_command_in_an_error_names_the_app(command, make_worker, monkeypatch):
-    monkeypatch.setattr("celery_strategies.cli.output.get_app_option", lambda: "proj")
+    monkeypatch.setattr("celery_strategies.admin.cli.output.get_app_option", lambda: "proj")
     make_worker(strategies_fair_share=True)
     command("pause --tenant acme")
     error = command("resume --queue jobs --tenant acme", exit_code=1)

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from celery_strategies.cli.output import print_table
+from celery_strategies.admin.cli.output import print_table
 
 
 @pytest.mark.parametrize("term", ["xterm", "dumb"])
@@ -24,5 +24,5 @@ def test_piped_rows_are_not_wrapped_styled_or_interpreted(capsys, monkeypatch, t
 
 
 def test_importing_the_commands_does_not_import_rich():
-    code = "import sys, celery_strategies.cli.inspect; sys.exit('rich' in sys.modules)"
+    code = "import sys, celery_strategies.admin.cli.inspect; sys.exit('rich' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -7,6 +7,8 @@ import heapq
 import pytest
 
 from celery_strategies import limit, setup
+from celery_strategies.admin.cli import COMMANDS, SECTIONS, jobs
+from celery_strategies.admin.cli.tables import Rate, Seconds, lay_out
 from celery_strategies.admin.formatting import (
     format_duration,
     format_rate,
@@ -14,8 +16,6 @@ from celery_strategies.admin.formatting import (
     parse_duration,
 )
 from celery_strategies.admin.snapshot import Wait
-from celery_strategies.cli import COMMANDS, SECTIONS, jobs
-from celery_strategies.cli.tables import Rate, Seconds, lay_out
 from celery_strategies.settings import parse_limit_rule
 
 

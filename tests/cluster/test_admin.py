@@ -19,6 +19,7 @@ from celery_strategies.admin import JobSelector, JobState
 from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.exporter import MetricsCollector
+from celery_strategies.admin.web import create_app
 from celery_strategies.broker.connect import place_worker
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.limits import get_overrides
@@ -27,7 +28,6 @@ from celery_strategies.contrib.cluster.stores import copy_pauses, get_confining_
 from celery_strategies.contrib.stats.models import Usage, UsageByTenant
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.settings import Settings
-from celery_strategies.web import create_app
 from tests.broker.fleet import FAIR
 from tests.cluster.project import add_tasks
 from tests.support.client import get_states

@@ -14,10 +14,10 @@ from kombu.common import Broadcast
 from celery_strategies import ImproperlyConfigured
 from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
+from celery_strategies.admin.simulation.strategy import simulate_strategy
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.consumer.queues import validate_strategy
 from celery_strategies.settings import load_settings
-from celery_strategies.simulation.strategy import simulate_strategy
 from celery_strategies.strategies import Facts, order_queues
 from tests.support.worker import ROOT
 

@@ -18,8 +18,8 @@ from celery_strategies import (
     limit,
 )
 from celery_strategies.admin.exporter import OTHERS, MetricsCollector
+from celery_strategies.admin.simulation.replay import LoggedJob, replay_log
 from celery_strategies.settings import Settings
-from celery_strategies.simulation.replay import LoggedJob, replay_log
 from tests.support.project import LOG
 
 SKIPPED = "this does not apply in ledger, which is excluded from fair share"

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 import click
 from celery.bin.worker import worker
 
+from celery_strategies.admin.cli import strategies
 from celery_strategies.admin.exporter import HISTOGRAMS, METRICS
-from celery_strategies.cli import strategies
 from celery_strategies.upstream.patches import OPTION_GROUP, add_worker_options
 from tests.support.worker import ROOT
 

@@ -12,8 +12,8 @@ import click
 import pytest
 from celery.bin.celery import celery
 
-from celery_strategies.cli import strategies
-from celery_strategies.cli.jobs import jobs
+from celery_strategies.admin.cli import strategies
+from celery_strategies.admin.cli.jobs import jobs
 from celery_strategies.settings.validators import VALIDATORS
 from celery_strategies.upstream.patches import add_worker_options
 from tests.docs.page import BLOCK, CLONE, PAGES, extract_code

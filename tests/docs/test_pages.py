@@ -14,8 +14,8 @@ from pathlib import Path
 import click
 import pytest
 
-from celery_strategies.cli import strategies
-from celery_strategies.cli.jobs import jobs
+from celery_strategies.admin.cli import strategies
+from celery_strategies.admin.cli.jobs import jobs
 from tests.docs.page import PAGES, Block, PageRunner, extract_code, parse_blocks, parse_examples
 from tests.support.redis_cluster import RedisCluster
 from tests.support.worker import MACOS, ROOT

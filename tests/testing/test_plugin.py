@@ -25,7 +25,7 @@ def test_the_plugin_imports_no_celery_and_a_worker_imports_no_testing():
     code = """
 import sys, celery_strategies_plugins.fixtures
 assert not [name for name in sys.modules if name in ("celery", "celery_strategies", "kombu", "redis")]
-import celery_strategies.cli, celery_strategies.worker.boot
+import celery_strategies.admin.cli, celery_strategies.worker.boot
 assert "celery_strategies.testing" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)

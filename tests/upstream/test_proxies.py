@@ -11,9 +11,9 @@ from django.utils.functional import SimpleLazyObject
 from werkzeug.local import LocalProxy
 
 from celery_strategies import Client, ImproperlyConfigured, current_tenant, setup
+from celery_strategies.admin.web import create_app
 from celery_strategies.contrib.topics import EventBus
 from celery_strategies.upstream.app import unwrap_app
-from celery_strategies.web import create_app
 
 
 @pytest.fixture

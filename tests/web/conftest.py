@@ -12,11 +12,11 @@ from celery import Celery
 from selenium.webdriver import Chrome
 
 from celery_strategies.admin.diagnosis import doctor
+from celery_strategies.admin.web import cache, create_app
+from celery_strategies.admin.web.views import jobs
 from celery_strategies.broker.models import ExceptionDetails, QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.broker.store import Store
 from celery_strategies.contrib.stats.models import Usage, UsageByTenant
-from celery_strategies.web import cache, create_app
-from celery_strategies.web.views import jobs
 from tests.admin import conftest as admin_fixtures
 from tests.support.usage import send_usage
 from tests.web.browser import DashboardPage, DashboardServer, start_browser

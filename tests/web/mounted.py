@@ -8,7 +8,7 @@ from waitress import create_server
 from werkzeug.exceptions import NotFound
 from werkzeug.middleware.dispatcher import DispatcherMiddleware
 
-from celery_strategies.web import auth, create_app
+from celery_strategies.admin.web import auth, create_app
 from tests.support.project import app
 
 dashboard = create_app(app, authenticator=auth.local)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from celery_strategies.admin.collect.read import collect_snapshot
+from celery_strategies.admin.web import auth, create_app
 from celery_strategies.errors import ImproperlyConfigured
-from celery_strategies.web import auth, create_app
 from tests.web.test_auth import send_request
 
 PAUSE = {"action": "pause", "queue": "jobs"}

@@ -416,7 +416,7 @@ def test_the_commands_fit_the_terminal(shop, client, command, monkeypatch, width
     for line in (*lines, f"explain {waiting}"):
         piped = command(line)
         with monkeypatch.context() as terminal:
-            terminal.setattr("celery_strategies.cli.output.get_width", lambda: width)
+            terminal.setattr("celery_strategies.admin.cli.output.get_width", lambda: width)
             fitted = command(line)
         assert max(map(len, fitted.splitlines())) <= width
         assert fitted.replace("\\", "").split() == piped.split()

@@ -13,6 +13,9 @@ import pytest
 from celery_strategies import unique
 from celery_strategies.admin import Client
 from celery_strategies.admin.collect.read import collect_snapshot
+from celery_strategies.admin.simulation.strategy import simulate_strategy
+from celery_strategies.admin.web import cache, columns
+from celery_strategies.admin.web.views import jobs
 from celery_strategies.broker.models import (
     INDEFINITELY,
     LimitId,
@@ -23,10 +26,7 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.settings import LimitRule
-from celery_strategies.simulation.strategy import simulate_strategy
 from celery_strategies.strategies import STRATEGIES
-from celery_strategies.web import cache, columns
-from celery_strategies.web.views import jobs
 from celery_strategies.worker.checks import registry
 from tests.admin.diagnosis.test_long_tasks import CLICKS, EXPORTS, record  # noqa: F401
 from tests.support.waiting import wait_until

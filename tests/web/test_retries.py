@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from celery_strategies.web import columns
+from celery_strategies.admin.web import columns
 
 
 def test_a_task_that_only_retries_needs_attention_and_its_jobs_show_why(app, client, make_worker):

@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from celery_strategies.admin import Client
+from celery_strategies.admin.cli import strategies
 from celery_strategies.admin.collect.merge import merge_partitions
 from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.collect.tenants import TenantRow
@@ -26,7 +27,6 @@ from celery_strategies.broker.models import (
     TaskLimit,
 )
 from celery_strategies.broker.models.ids import Target
-from celery_strategies.cli import strategies
 from celery_strategies.contrib.stats.models import Usage, UsageByTenant
 from celery_strategies.settings import LimitRule
 from tests.support.usage import send_usage

@@ -1,4 +1,4 @@
--- How busy a queue is for the strategy least_busy. simulation/worker.py is the twin of this module.
+-- How busy a queue is for the strategy least_busy. admin/simulation/worker.py is the twin of this module.
 --
 -- That is the number of its running jobs on all workers. But a few long jobs would then shut their queue out for as
 -- long as another had a backlog. So a queue counts only its *demand*, if that is lower: the running jobs of its next

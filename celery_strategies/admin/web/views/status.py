@@ -13,11 +13,11 @@ from celery_strategies.admin.collect.wait import get_oldest
 from celery_strategies.admin.diagnosis.throttling import describe_expected_throttles
 from celery_strategies.admin.jobs.waiting_tasks import WaitingTasks, count_waiting_tasks
 from celery_strategies.admin.snapshot import JobCounts, Task
-from celery_strategies.web import columns
-from celery_strategies.web.charts import Charts
-from celery_strategies.web.context import Dashboard, get_dashboard, get_snapshot
-from celery_strategies.web.rendering import render
-from celery_strategies.web.tables import Table, build_table
+from celery_strategies.admin.web import columns
+from celery_strategies.admin.web.charts import Charts
+from celery_strategies.admin.web.context import Dashboard, get_dashboard, get_snapshot
+from celery_strategies.admin.web.rendering import render
+from celery_strategies.admin.web.tables import Table, build_table
 
 #: Seconds for which a queue's waiting tasks are cached, because counting them reads hundreds of messages.
 WAITING_TASKS_LIFETIME = 10

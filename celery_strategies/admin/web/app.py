@@ -9,11 +9,11 @@ from flask import Flask, Response, abort, g, request
 from werkzeug.exceptions import Forbidden, HTTPException, Unauthorized
 
 from celery_strategies.admin import JobNotFoundError
+from celery_strategies.admin.web import auth
+from celery_strategies.admin.web.context import Dashboard
+from celery_strategies.admin.web.rendering import configure_templates, render
+from celery_strategies.admin.web.views import BLUEPRINTS
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.web import auth
-from celery_strategies.web.context import Dashboard
-from celery_strategies.web.rendering import configure_templates, render
-from celery_strategies.web.views import BLUEPRINTS
 
 logger = logging.getLogger(__name__)
 

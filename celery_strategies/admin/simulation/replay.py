@@ -12,10 +12,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
 
+from celery_strategies.admin.simulation.worker import Fetched, SimulatedWorker
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.errors import StrategiesError
 from celery_strategies.settings import Settings
-from celery_strategies.simulation.worker import Fetched, SimulatedWorker
 from celery_strategies.utils import format_count, format_tenant
 
 #: The queueing discipline: FIFO queues in turn, as on stock Celery, or a value of ``strategies_fair_share_by``.

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 import click
 
 from celery_strategies.admin.bare_app import require_transport_options
-from celery_strategies.cli.options import CLIContext, get_app_option, host_option
+from celery_strategies.admin.cli.options import CLIContext, get_app_option, host_option
 from celery_strategies.errors import StrategiesError, describe_missing_extra
 
 if TYPE_CHECKING:
-    from celery_strategies.web.auth import Authenticator
+    from celery_strategies.admin.web.auth import Authenticator
 
 #: The password comes from the environment because other users can read a process's command line.
 PASSWORD_VARIABLE = "CELERY_WEB_PASSWORD"
@@ -118,7 +118,7 @@ def web(
     try:
         import waitress
 
-        from celery_strategies.web import create_app
+        from celery_strategies.admin.web import create_app
     except ImportError:
         raise StrategiesError(f"the dashboard {describe_missing_extra('web')}") from None
 
@@ -156,7 +156,7 @@ def _select_authenticator(
     Raises:
         StrategiesError: The setup is incomplete or ambiguous. There is no fallback to a weaker method.
     """
-    from celery_strategies.web import auth
+    from celery_strategies.admin.web import auth
 
     secret = os.environ.get(PASSWORD_VARIABLE)
     if user_header is not None:

@@ -18,12 +18,12 @@ from celery_strategies.admin import (
 from celery_strategies.admin.formatting import format_audit_details
 from celery_strategies.admin.lookup import Lookup
 from celery_strategies.admin.snapshot import JobCounts, Snapshot
-from celery_strategies.web.context import get_dashboard, get_snapshot
-from celery_strategies.web.parameters import Filters, build_selector, get_filters, get_integer
-from celery_strategies.web.rendering import render
-from celery_strategies.web.tables import PAGE_SIZE
-from celery_strategies.web.timeline import build_timeline
-from celery_strategies.web.views.job_actions import JOB_ACTIONS
+from celery_strategies.admin.web.context import get_dashboard, get_snapshot
+from celery_strategies.admin.web.parameters import Filters, build_selector, get_filters, get_integer
+from celery_strategies.admin.web.rendering import render
+from celery_strategies.admin.web.tables import PAGE_SIZE
+from celery_strategies.admin.web.timeline import build_timeline
+from celery_strategies.admin.web.views.job_actions import JOB_ACTIONS
 
 #: Seconds after which a list shows what it has found so far, and offers a longer search.
 LIST_TIMEOUT = 0.7

@@ -8,8 +8,8 @@ Idiomorph 0.8.0 and uPlot 1.6.32.
 from celery_strategies.errors import describe_missing_extra
 
 try:
-    from celery_strategies.web import auth
-    from celery_strategies.web.app import create_app
+    from celery_strategies.admin.web import auth
+    from celery_strategies.admin.web.app import create_app
 except ModuleNotFoundError as error:
     raise ImportError(f"the dashboard {describe_missing_extra('web')}") from error
 

@@ -9,6 +9,14 @@ from itertools import islice
 import click
 
 from celery_strategies.admin import Client
+from celery_strategies.admin.cli.options import json_option, max_rows_option, pass_client
+from celery_strategies.admin.cli.output import print_findings, print_json, print_line, print_table
+from celery_strategies.admin.cli.serializers import (
+    serialize_limit,
+    serialize_status,
+    serialize_task,
+)
+from celery_strategies.admin.cli.tables import Cell, Rate, Seconds
 from celery_strategies.admin.diagnosis.doctor import Checker
 from celery_strategies.admin.diagnosis.throttling import describe_expected_throttles
 from celery_strategies.admin.formatting import (
@@ -27,10 +35,6 @@ from celery_strategies.admin.formatting import (
 )
 from celery_strategies.admin.internal import Finding, Stats
 from celery_strategies.admin.snapshot import COUNTED_STATES, Activity, Queue, Snapshot, Task
-from celery_strategies.cli.options import json_option, max_rows_option, pass_client
-from celery_strategies.cli.output import print_findings, print_json, print_line, print_table
-from celery_strategies.cli.serializers import serialize_limit, serialize_status, serialize_task
-from celery_strategies.cli.tables import Cell, Rate, Seconds
 from celery_strategies.errors import truncate_line
 
 #: How many tasks ``status`` lists, apart from paused ones.

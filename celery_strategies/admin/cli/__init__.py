@@ -13,9 +13,9 @@ import click
 from celery.bin.base import handle_preload_options
 
 from celery_strategies.admin.bare_app import load_django_apps, named_apps
-from celery_strategies.cli.options import Group, get_app_option
-from celery_strategies.cli.output import wrap_error
-from celery_strategies.cli.tables import sanitize
+from celery_strategies.admin.cli.options import Group, get_app_option
+from celery_strategies.admin.cli.output import wrap_error
+from celery_strategies.admin.cli.tables import sanitize
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.upstream.app import unwrap_app
 

@@ -12,10 +12,10 @@ from markupsafe import Markup
 from celery_strategies.admin import FetchStep, formatting
 from celery_strategies.admin.jobs.search import UUID_PATTERN
 from celery_strategies.admin.snapshot import COUNTED_STATES, HISTORY_STATES, get_percent
+from celery_strategies.admin.web.charts import PERIODS
+from celery_strategies.admin.web.columns import DEFINITIONS, UNITS
+from celery_strategies.admin.web.tables import PAGE_SIZE
 from celery_strategies.errors import truncate_line
-from celery_strategies.web.charts import PERIODS
-from celery_strategies.web.columns import DEFINITIONS, UNITS
-from celery_strategies.web.tables import PAGE_SIZE
 
 #: Each refresh of a page sends its suggestions again.
 MAX_SUGGESTIONS = 500

@@ -8,7 +8,7 @@ from typing import Any, Generic, TypeVar
 
 from flask import request
 
-from celery_strategies.web.parameters import get_integer
+from celery_strategies.admin.web.parameters import get_integer
 
 PAGE_SIZE = 50
 

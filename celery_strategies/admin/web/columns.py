@@ -8,7 +8,7 @@ from celery_strategies.admin import FailureGroup, JobState
 from celery_strategies.admin.collect.tenants import TenantRow
 from celery_strategies.admin.internal import Limit, RegisteredWorker, WorkerUsage
 from celery_strategies.admin.snapshot import COUNTED_STATES, Queue, Task, TenantState, Wait
-from celery_strategies.web.tables import Column
+from celery_strategies.admin.web.tables import Column
 
 DEFINITIONS = {
     "waiting": "Queued jobs that wait only for their turn at a slot.",

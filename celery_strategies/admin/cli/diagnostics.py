@@ -11,6 +11,22 @@ import click
 from click.core import ParameterSource
 
 from celery_strategies.admin import Client
+from celery_strategies.admin.cli.options import (
+    CLIContext,
+    Duration,
+    format_example,
+    json_option,
+    max_rows_option,
+    pass_client,
+)
+from celery_strategies.admin.cli.output import (
+    print_findings,
+    print_json,
+    print_line,
+    print_table,
+    show_progress,
+)
+from celery_strategies.admin.cli.serializers import serialize_finding
 from celery_strategies.admin.diagnosis.doctor import Checker
 from celery_strategies.admin.formatting import (
     UNKNOWN,
@@ -21,28 +37,12 @@ from celery_strategies.admin.formatting import (
     format_names,
 )
 from celery_strategies.admin.migration.recording import record_jobs
-from celery_strategies.cli.options import (
-    CLIContext,
-    Duration,
-    format_example,
-    json_option,
-    max_rows_option,
-    pass_client,
-)
-from celery_strategies.cli.output import (
-    print_findings,
-    print_json,
-    print_line,
-    print_table,
-    show_progress,
-)
-from celery_strategies.cli.serializers import serialize_finding
+from celery_strategies.admin.simulation.replay import LoggedJob, compare_disciplines, read_log
+from celery_strategies.admin.simulation.strategy import simulate_strategy
 from celery_strategies.consumer import features
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError, suggest_name
 from celery_strategies.settings import Settings, load_settings
 from celery_strategies.settings.loader import DEFAULTS_KEY, RECOMMENDED, find_configured
-from celery_strategies.simulation.replay import LoggedJob, compare_disciplines, read_log
-from celery_strategies.simulation.strategy import simulate_strategy
 
 NO_SETTINGS_NOTE = "Note: no strategies_* setting was found, so this uses the defaults of setup(). -A names your app."
 

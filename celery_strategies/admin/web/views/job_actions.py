@@ -16,10 +16,10 @@ from flask import Blueprint, Response, request
 from celery_strategies.admin import CancelResult, Client, JobSelector, JobState, OperationResult
 from celery_strategies.admin.formatting import format_count, format_result
 from celery_strategies.admin.snapshot import FINISHED_STATES, UNFINISHED_STATES, UNSTARTED_STATES
-from celery_strategies.web.context import get_dashboard, get_snapshot
-from celery_strategies.web.parameters import build_selector, get_filters
-from celery_strategies.web.rendering import render
-from celery_strategies.web.views.control import render_result
+from celery_strategies.admin.web.context import get_dashboard, get_snapshot
+from celery_strategies.admin.web.parameters import build_selector, get_filters
+from celery_strategies.admin.web.rendering import render
+from celery_strategies.admin.web.views.control import render_result
 
 
 class JobAction(NamedTuple):

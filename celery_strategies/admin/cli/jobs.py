@@ -17,6 +17,27 @@ from celery_strategies.admin import (
     JobState,
     OperationResult,
 )
+from celery_strategies.admin.cli.options import (
+    Duration,
+    Group,
+    combine,
+    force_option,
+    format_example,
+    json_option,
+    max_rows_option,
+    pass_client,
+    queue_option,
+    single_option,
+    target_options,
+)
+from celery_strategies.admin.cli.output import (
+    print_json,
+    print_line,
+    print_table,
+    show_progress,
+    show_progress_bar,
+)
+from celery_strategies.admin.cli.tables import Cell, Seconds, sanitize
 from celery_strategies.admin.formatting import (
     HISTORY_HINT,
     UNKNOWN,
@@ -31,27 +52,6 @@ from celery_strategies.admin.formatting import (
 )
 from celery_strategies.admin.jobs.search import SHORT_ID_PATTERN
 from celery_strategies.admin.snapshot import HISTORY_STATES
-from celery_strategies.cli.options import (
-    Duration,
-    Group,
-    combine,
-    force_option,
-    format_example,
-    json_option,
-    max_rows_option,
-    pass_client,
-    queue_option,
-    single_option,
-    target_options,
-)
-from celery_strategies.cli.output import (
-    print_json,
-    print_line,
-    print_table,
-    show_progress,
-    show_progress_bar,
-)
-from celery_strategies.cli.tables import Cell, Seconds, sanitize
 from celery_strategies.errors import MAX_QUOTED_LENGTH, StrategiesError, truncate_line
 from celery_strategies.settings import read_settings
 

@@ -13,10 +13,10 @@ from celery_strategies.admin import Change, Client
 from celery_strategies.admin.formatting import parse_duration
 from celery_strategies.admin.internal import Target
 from celery_strategies.admin.targets import expand_wildcard
+from celery_strategies.admin.web.context import get_dashboard
+from celery_strategies.admin.web.parameters import parse_integer
+from celery_strategies.admin.web.rendering import render
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.web.context import get_dashboard
-from celery_strategies.web.parameters import parse_integer
-from celery_strategies.web.rendering import render
 
 ACTIONS = ("pause", "resume", "weight", "limit", "retention")
 

@@ -17,10 +17,10 @@ from dataclasses import fields, is_dataclass
 import click
 
 from celery_strategies import admin
+from celery_strategies.admin.cli.options import get_app_option
+from celery_strategies.admin.cli.tables import Cell, lay_out, sanitize, wrap
 from celery_strategies.admin.formatting import format_command
 from celery_strategies.admin.internal import Finding
-from celery_strategies.cli.options import get_app_option
-from celery_strategies.cli.tables import Cell, lay_out, sanitize, wrap
 
 
 def get_width() -> int | None:

@@ -1,6 +1,6 @@
 """The dashboard's routes. Names are URL parameters and not path segments, because they may contain any character."""
 
-from celery_strategies.web.views import control, job_actions, jobs, simulator, status, tenants
+from celery_strategies.admin.web.views import control, job_actions, jobs, simulator, status, tenants
 
 BLUEPRINTS = tuple(
     module.blueprint for module in (status, tenants, jobs, job_actions, control, simulator)

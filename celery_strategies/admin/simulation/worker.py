@@ -6,8 +6,8 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Generic, NamedTuple
 
+from celery_strategies.admin.simulation.fair_share import FairQueue, Job, Start
 from celery_strategies.broker.constants import BORROW_GAP_MS
-from celery_strategies.simulation.fair_share import FairQueue, Job, Start
 from celery_strategies.strategies import (
     CustomStrategy,
     Facts,

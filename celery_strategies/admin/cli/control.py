@@ -8,17 +8,7 @@ from typing import Any
 import click
 
 from celery_strategies.admin import Change, Client
-from celery_strategies.admin.formatting import (
-    MAX_LISTED_NAMES,
-    build_command,
-    format_count,
-    format_duration,
-    format_names,
-)
-from celery_strategies.admin.migration.removal import RemovalResult
-from celery_strategies.admin.migration.rollback import RollbackResult
-from celery_strategies.admin.targets import expand_wildcard
-from celery_strategies.cli.options import (
+from celery_strategies.admin.cli.options import (
     Duration,
     force_option,
     format_example,
@@ -29,7 +19,17 @@ from celery_strategies.cli.options import (
     single_option,
     target_options,
 )
-from celery_strategies.cli.output import print_json, print_line, show_progress
+from celery_strategies.admin.cli.output import print_json, print_line, show_progress
+from celery_strategies.admin.formatting import (
+    MAX_LISTED_NAMES,
+    build_command,
+    format_count,
+    format_duration,
+    format_names,
+)
+from celery_strategies.admin.migration.removal import RemovalResult
+from celery_strategies.admin.migration.rollback import RollbackResult
+from celery_strategies.admin.targets import expand_wildcard
 from celery_strategies.errors import StrategiesError
 
 

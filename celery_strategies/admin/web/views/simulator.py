@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from flask import Blueprint, Response, request
 
-from celery_strategies.simulation.replay import LoggedJob, compare_disciplines
-from celery_strategies.simulation.strategy import simulate_strategy
+from celery_strategies.admin.simulation.replay import LoggedJob, compare_disciplines
+from celery_strategies.admin.simulation.strategy import simulate_strategy
+from celery_strategies.admin.web.parameters import get_integer
+from celery_strategies.admin.web.rendering import render
 from celery_strategies.strategies import DEFINITIONS, STRATEGIES
-from celery_strategies.web.parameters import get_integer
-from celery_strategies.web.rendering import render
 
 DEFAULT_BACKLOG = {"alerts": 2, "reports": 6, "exports": 4}
 MAX_JOBS_PER_QUEUE = 12

@@ -7,6 +7,18 @@ from collections.abc import Callable
 import click
 
 from celery_strategies.admin import Client
+from celery_strategies.admin.cli.options import (
+    Duration,
+    format_example,
+    json_option,
+    max_rows_option,
+    pass_client,
+    queue_option,
+    tenant_option,
+)
+from celery_strategies.admin.cli.output import print_hint, print_json, print_line, print_table
+from celery_strategies.admin.cli.serializers import serialize_tenant
+from celery_strategies.admin.cli.tables import Cell, Seconds
 from celery_strategies.admin.collect.tenants import TenantRow, build_rows, find_full_backlogs
 from celery_strategies.admin.diagnosis.capacity import find_unexplained_crowding
 from celery_strategies.admin.formatting import (
@@ -23,18 +35,6 @@ from celery_strategies.admin.formatting import (
 )
 from celery_strategies.admin.internal import UsageByTenant, normalize_tenant
 from celery_strategies.admin.snapshot import Snapshot, TenantState
-from celery_strategies.cli.options import (
-    Duration,
-    format_example,
-    json_option,
-    max_rows_option,
-    pass_client,
-    queue_option,
-    tenant_option,
-)
-from celery_strategies.cli.output import print_hint, print_json, print_line, print_table
-from celery_strategies.cli.serializers import serialize_tenant
-from celery_strategies.cli.tables import Cell, Seconds
 
 STATES = ("waiting", "throttled", "paused", "running")
 

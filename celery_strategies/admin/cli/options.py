@@ -13,8 +13,8 @@ from celery import Celery
 from click.core import ParameterSource
 
 from celery_strategies.admin import Actor, Client
+from celery_strategies.admin.cli.tables import sanitize
 from celery_strategies.admin.formatting import parse_duration
-from celery_strategies.cli.tables import sanitize
 
 
 class CLIContext(Protocol):
