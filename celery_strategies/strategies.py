@@ -2,7 +2,7 @@
 
 A fetch takes a job from the first queue in that order which has one that may run. Workers use the twins of these
 functions in ``broker/lua/delivery/_strategies.lua``, so that choosing a queue and taking its job are one atomic step.
-The functions here serve ``simulate`` and ``explain``, and ``tests/admin/test_simulate.py`` compares the two.
+The functions here serve ``simulate`` and ``explain``, and ``tests/admin/simulation/test_simulate.py`` compares the two.
 """
 
 from __future__ import annotations

@@ -29,9 +29,9 @@ if __name__ == "__main__":
 from celery import Celery, Task, chord  # noqa: E402
 
 from celery_strategies.admin import Actor, Client, JobSelector  # noqa: E402
+from tests.admin.web.browser import DashboardPage, DashboardServer, start_browser  # noqa: E402
 from tests.support.redis_server import RedisServer, free_port  # noqa: E402
 from tests.support.worker import Worker  # noqa: E402
-from tests.web.browser import DashboardPage, DashboardServer, start_browser  # noqa: E402
 
 LONG_NAME = "consolidated-international-shipping-and-logistics-holdings-europe-west"
 #: The tenants, with their shares of the load.

@@ -30,7 +30,7 @@ UPSTREAM_ISSUES: list[tuple[str, ...]] = [
     (
         "celery#3640",
         "Jobs that wait for their ETA occupy no slot.",
-        "tests/execution/test_jobs.py::test_scheduled_job_runs_when_due_without_blocking_others",
+        "tests/worker/execution/test_jobs.py::test_scheduled_job_runs_when_due_without_blocking_others",
         "tests/broker/test_charging.py::test_a_flood_of_scheduled_jobs_delays_another_tenant_by_a_hundred_fetches",
     ),
     (
@@ -71,7 +71,7 @@ UPSTREAM_ISSUES: list[tuple[str, ...]] = [
     (
         "celery#8119, PR#10291",
         "A rate-limited task blocks no other task, and loses no job.",
-        "tests/execution/test_jobs.py::test_rate_limit_is_enforced_without_blocking_other_tasks",
+        "tests/worker/execution/test_jobs.py::test_rate_limit_is_enforced_without_blocking_other_tasks",
     ),
     (
         "sidekiq#3408, jesque#101",
@@ -82,7 +82,7 @@ UPSTREAM_ISSUES: list[tuple[str, ...]] = [
         "dify#4472, celery#8276",
         "A cluster either works or is refused at startup.",
         "tests/worker/servers/test_servers.py::test_a_cluster_with_the_url_of_a_single_server_is_refused",
-        "tests/cluster/test_workers.py::test_the_url_alone_suffices_also_for_a_stock_worker",
+        "tests/contrib/cluster/test_workers.py::test_the_url_alone_suffices_also_for_a_stock_worker",
         "tests/worker/servers/test_servers.py::test_fair_share_and_admin_commands_work",
     ),
     (
@@ -104,7 +104,7 @@ UPSTREAM_ISSUES: list[tuple[str, ...]] = [
     (
         "bullmq#2774",
         "A retry keeps its position in its group.",
-        "tests/execution/limits/test_limits.py::test_a_retry_keeps_the_order_of_its_group",
+        "tests/worker/execution/limits/test_limits.py::test_a_retry_keeps_the_order_of_its_group",
     ),
     (
         "bullmq#1040, #3210",
@@ -226,7 +226,7 @@ UPSTREAM_ISSUES: list[tuple[str, ...]] = [
     (
         "celery#4789, #9596",
         "A hard time limit frees the slot, and respects acks_on_failure_or_timeout.",
-        "tests/execution/test_coroutines.py::test_soft_limit_cancels_and_hard_limit_abandons_an_async_task",
+        "tests/worker/execution/test_coroutines.py::test_soft_limit_cancels_and_hard_limit_abandons_an_async_task",
         "tests/compatibility/test_prefork.py::TestPrefork::test_flow_outcome_matches_stock[a hard limit and a late acknowledgement]",  # noqa: E501
     ),
     (
@@ -312,8 +312,8 @@ UPSTREAM_ISSUES: list[tuple[str, ...]] = [
     (
         "celery#4308, #7975",
         "A malformed message stops no worker, and is kept if it cannot run.",
-        "tests/execution/test_jobs.py::test_a_bad_message_becomes_a_failed_job_and_the_next_job_runs",
-        "tests/execution/test_jobs.py::test_task_protocol_1_is_supported",
+        "tests/worker/execution/test_jobs.py::test_a_bad_message_becomes_a_failed_job_and_the_next_job_runs",
+        "tests/worker/execution/test_jobs.py::test_task_protocol_1_is_supported",
         "tests/worker/servers/test_routing.py::test_a_message_without_a_delivery_tag_runs",
         "tests/broker/test_odd_input.py::test_an_invalid_weight_stops_neither_its_tenant_nor_another",
     ),
@@ -330,7 +330,7 @@ UPSTREAM_ISSUES: list[tuple[str, ...]] = [
     (
         "celery#989",
         "A changed subscription no longer receives its old topics.",
-        "tests/topics/test_bus.py::test_latest_declaration_replaces_a_subscription",
+        "tests/contrib/topics/test_bus.py::test_latest_declaration_replaces_a_subscription",
     ),
     (
         "kombu#2419, celery#10294",

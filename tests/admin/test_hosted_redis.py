@@ -10,8 +10,8 @@ from celery_strategies.admin.cli import COMMANDS
 from celery_strategies.broker.connection import RedisConnection
 from celery_strategies.worker import checks
 from tests.admin.test_exporter import scrape
+from tests.admin.web import conftest as web_fixtures
 from tests.support.waiting import wait_until
-from tests.web import conftest as web_fixtures
 
 build_client = web_fixtures.build_client
 

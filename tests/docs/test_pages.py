@@ -80,7 +80,7 @@ def test_page_installs_all_that_its_examples_need(
 
 
 def test_inline_commands_and_the_examples_in_the_help_run(app, start_worker, send, log, command):
-    """Server commands are covered by console blocks, and ``record`` by tests/cli."""
+    """Server commands are covered by console blocks, and ``record`` by tests/admin/cli."""
     app.conf.strategies_fair_share = True
     worker = start_worker("reports,exports,celery,trial")
     send("long", "reports", "work", 60, tenant="acme", task_id="TASK_ID")

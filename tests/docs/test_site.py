@@ -8,8 +8,8 @@ from threading import Thread
 
 import pytest
 
+from tests.admin.web.browser import start_browser
 from tests.support.waiting import wait_until
-from tests.web.browser import start_browser
 
 GUIDES_BY_QUERY = {
     "multi-tenant": "guides/fair-share",

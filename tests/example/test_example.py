@@ -17,10 +17,10 @@ from urllib.request import urlopen
 
 import pytest
 
+from tests.admin.web.client import get_text
 from tests.support.redis_server import free_port
 from tests.support.waiting import wait_until
 from tests.support.worker import MACOS
-from tests.web.client import get_text
 from tools import environment
 from tools.environment import ROOT
 

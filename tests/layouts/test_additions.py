@@ -9,8 +9,8 @@ from celery_strategies.broker.models import CancelledJob, QueueOptions
 from celery_strategies.broker.models.records import JobRecord
 from celery_strategies.contrib.resumable import checkpointer
 from celery_strategies.settings import LimitRule
-from tests.resumable import conftest as resumable_fixtures
-from tests.resumable.long_jobs import run_with_a_yield_at_each_checkpoint
+from tests.contrib.resumable import conftest as resumable_fixtures
+from tests.contrib.resumable.long_jobs import run_with_a_yield_at_each_checkpoint
 from tests.support.stored import KEYS
 
 no_throttle = resumable_fixtures.no_throttle

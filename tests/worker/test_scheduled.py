@@ -7,8 +7,8 @@ import json
 import pytest
 
 from celery_strategies.broker.store import Store
-from tests.execution.test_unverified import CALL, forge
 from tests.support import signing
+from tests.worker.execution.test_unverified import CALL, forge
 
 
 def list_scheduled(worker):

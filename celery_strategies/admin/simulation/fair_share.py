@@ -1,6 +1,6 @@
 """Fair share without Redis: the twin of ``broker/lua/fair_share/_fair_share.lua``, which explains the rule.
 
-It serves ``explain`` and ``simulate``, and ``tests/admin/test_replay.py`` compares the two.
+It serves ``explain`` and ``simulate``, and ``tests/admin/simulation/test_replay.py`` compares the two.
 """
 
 from __future__ import annotations

@@ -14,8 +14,8 @@ from celery_strategies.admin.lookup import Lookup
 from celery_strategies.broker.models import QueueSpec, TaskLimit
 from celery_strategies.broker.operations import queries
 from celery_strategies.settings import LimitRule
+from tests.admin.web import conftest as web_fixtures
 from tests.broker.fleet import FAIR, build_message
-from tests.web import conftest as web_fixtures
 
 build_client, client = web_fixtures.build_client, web_fixtures.client
 report_slots = web_fixtures.report_slots

@@ -1,7 +1,7 @@
 """Doing what a finding's hint says ends the problem.
 
 The remedies for crowding are in test_crowding.py, ``repair`` and ``rollback`` in test_doctor.py, the stock order and
-stock workers in tests/worker, and partitions in tests/cluster.
+stock workers in tests/worker, and partitions in tests/contrib/cluster.
 """
 
 from __future__ import annotations

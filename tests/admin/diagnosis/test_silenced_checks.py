@@ -8,7 +8,7 @@ import re
 import pytest
 
 from celery_strategies.admin.diagnosis.doctor import run_checks
-from tests.web import conftest as web_fixtures
+from tests.admin.web import conftest as web_fixtures
 
 build_client = web_fixtures.build_client
 

@@ -10,9 +10,9 @@ import pytest
 from kombu import Connection, Exchange
 
 from celery_strategies.worker import restore
+from tests.contrib.topics.project import add_handlers
 from tests.support.waiting import wait_until
 from tests.support.worker import DATA_LOSS_WORKERS
-from tests.topics.project import add_handlers
 
 PROJECT_WITH_TOPICS = """
 from kombu import Exchange, Queue
@@ -166,7 +166,11 @@ def test_every_feature_stays_within_the_key_prefix_that_an_acl_allows(
         strategies_unknown_task_grace=0,
     )
     worker = start_worker(
-        "jobs,ledger,audit", "-E", "--consumer-priority=1", slots=2, project="tests.topics.project"
+        "jobs,ledger,audit",
+        "-E",
+        "--consumer-priority=1",
+        slots=2,
+        project="tests.contrib.topics.project",
     )
     app.control.revoke("revoked", destination=[worker.name], reply=True, timeout=10)
     command("pause --queue jobs --tenant acme")
