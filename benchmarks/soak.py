@@ -4,7 +4,8 @@ One more worker is never replaced, so that a leak would show. The script fails i
 Redis grows by over a tenth from the second third of the run to the last. The machine need not be quiet.
 
 Each kind of key with an expiry is listed with its lifetime. A kind levels off once the run has lasted that long, and
-the script fails if it doesn't. Lifetimes of hours and days outlast the run: tests/contrib/stats/test_leveling.py has those.
+the script fails if it doesn't. Lifetimes of hours and days outlast the run:
+tests/contrib/stats/test_leveling.py has those.
 
 As on stock Celery, a restart can fail a chord: see docs/guarantees.md. That is printed, and is accepted only if the
 chord's result says so.

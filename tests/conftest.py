@@ -46,9 +46,9 @@ SLOW_FIXTURES = {
     "start_worker",
 }
 SLOW_DIRECTORIES = {"cluster", "compatibility", "deploy", "faults", "neighbours", "smoke"}
-#: Collected only if named on the command line. tests/bare and tests/neighbours need what their tox environments
-#: install, and the random checker may fail without any change, so it is no gate.
-collect_ignore = ["bare", "neighbours", "checker/test_seeds.py"]
+#: Collected only if named on the command line. The first two need what their tox environments install, and the random
+#: checker may fail without any change, so it is no gate.
+collect_ignore = ["system/bare", "system/neighbours", "system/checker/test_seeds.py"]
 #: Many tests wait for the end of a lease. A test gets the default with ``strategies_lease=None``.
 SHORT_LEASE = {"strategies_lease": 10}
 

@@ -70,7 +70,7 @@ jobs:
       - run: brew install redis
       - run: python3 example_project/run.py
       # On Linux, the same tests imitate macOS, where children are spawned.
-      - run: python3 tests/run.py tests/docs/test_pages.py tests/apps/test_apps.py -k where_children_are_spawned
+      - run: python3 tests/run.py tests/system/docs/test_pages.py tests/system/apps/test_apps.py -k where_children_are_spawned
 
   checker:
     name: random faults

@@ -1,4 +1,7 @@
-"""The connection on which an idle worker waits for the markers of its queues. ``consumer/sidecar/waker.py`` has the rules."""
+"""The connection on which an idle worker waits for the markers of its queues.
+
+``consumer/sidecar/waker.py`` has the rules.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """The base class of the features, and the list of them. This is not a public API.
 
-A feature is a folder with its own Python, Lua and keys. The core knows only :class:`Feature`, and calls its hooks.
-``broker/lua/jobs/_hooks.lua`` does the same for the scripts, which ``broker/scripts.py`` finds by their folders.
+A feature is a folder of ``contrib`` with its own Python, Lua and keys. The core knows only :class:`Feature`, and calls
+its hooks. ``broker/lua/jobs/_hooks.lua`` does the same for the scripts, which ``broker/scripts.py`` finds by their
+folders.
 """
 
 from __future__ import annotations
@@ -56,8 +57,8 @@ class Feature(Generic[DeliveryT, GateT]):
     """The hooks through which a feature takes part in a worker. By default, they do nothing.
 
     A process has one instance of each subclass, for all its apps and threads, so a subclass keeps no state. Stock
-    workers load it too, and must not import ``execution`` (see ``worker/selection.py``). So a hook that needs that
-    package imports it when it is called.
+    workers load it too, and must not import ``worker/execution`` (see ``worker/selection.py``). So a hook that needs
+    that package imports it when it is called.
     """
 
     # As a worker starts

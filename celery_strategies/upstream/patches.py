@@ -14,9 +14,11 @@ Registered through extension points:
 Overridden on single objects, which other apps do not see:
 
 * how the app of a worker, or of ``setup()``, is pickled (``upstream/spawning.py``);
-* a worker's app and result backends (``worker/execution/overrides.py``, ``worker/pools/offload.py``, ``upstream/worker.py``);
-* its tasks and their request stacks (``worker/execution/tasks.py``, ``worker/execution/coroutines.py``, ``upstream/worker.py``).
-  ``__call__`` is replaced on a task's class, which another app in the worker's process could share;
+* a worker's app and result backends (``worker/execution/overrides.py``, ``worker/pools/offload.py``,
+  ``upstream/worker.py``);
+* its tasks and their request stacks (``worker/execution/tasks.py``, ``worker/execution/coroutines.py``,
+  ``upstream/worker.py``). ``__call__`` is replaced on a task's class, which another app in the worker's process could
+  share;
 * the worker, its consumer, the app's ``amqp.Consumer``, and the handlers of remote control (``worker/boot.py``,
   ``worker/slots.py``, ``worker/control.py``);
 * the consumer's connection and its channels (``worker/reconnect.py``, ``worker/shutdown.py``,

@@ -1,4 +1,4 @@
-"""Declarations on a function that Celery does not get itself. tests/neighbours has the real ``django.tasks``."""
+"""Declarations on a function that Celery does not get itself. tests/system/neighbours has the real ``django.tasks``."""
 
 from __future__ import annotations
 

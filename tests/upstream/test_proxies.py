@@ -1,4 +1,4 @@
-"""Whatever takes an app also takes a proxy for one. ``tests/apps`` does the same with real workers."""
+"""Whatever takes an app also takes a proxy for one. ``tests/system/apps`` does the same with real workers."""
 
 from __future__ import annotations
 

@@ -10,9 +10,9 @@ import sys
 import pytest
 
 from celery_strategies.consumer.sidecar.process import MAX_FAILED_STARTS
-from tests.faults.conftest import get_sidecar_pids
 from tests.support.waiting import wait_until
 from tests.support.worker import PYTHONPATH, ROOT
+from tests.system.faults.conftest import get_sidecar_pids
 
 #: Like settings that give the apps of a project short names.
 PROJECT_WITH_PATH = """

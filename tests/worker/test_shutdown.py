@@ -1,4 +1,4 @@
-"""The listener for revokes, without a worker. ``tests/faults/test_revokes_in_shutdown.py`` has real ones."""
+"""The listener for revokes, without a worker. ``tests/system/faults/test_revokes_in_shutdown.py`` has real ones."""
 
 from __future__ import annotations
 

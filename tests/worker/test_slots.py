@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from celery_strategies import ImproperlyConfigured
-from tests.faults.conftest import wait_until_done
 from tests.support.records import get_records
 from tests.support.waiting import wait_until
+from tests.system.faults.conftest import wait_until_done
 
 
 def wait_for_heartbeats(redis, count):

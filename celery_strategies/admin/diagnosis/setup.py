@@ -1,4 +1,7 @@
-"""Compare an app's settings with its workers and its jobs. ``worker/checks/setup.py`` has the checks of the app alone."""
+"""Compare an app's settings with its workers and its jobs.
+
+``worker/checks/setup.py`` has the checks of the app alone.
+"""
 
 from __future__ import annotations
 

@@ -10,7 +10,6 @@ from collections.abc import Callable
 import pytest
 from celery import Celery
 
-from tests.admin.conftest import fake_worker, store  # noqa: F401
 from tests.support.redis_server import RedisServer
 from tests.support.worker import project_environment
 

@@ -6,8 +6,8 @@ import pytest
 
 from celery_strategies import Client, JobSelector, setup
 from celery_strategies.admin import Actor
-from tests.checker.records import find_inconsistencies
 from tests.support.waiting import wait_until
+from tests.system.checker.records import find_inconsistencies
 
 UUID = "abcd{}000-0000-4000-8000-000000000000"
 

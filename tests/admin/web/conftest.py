@@ -17,13 +17,9 @@ from celery_strategies.admin.web.views import jobs
 from celery_strategies.broker.models import ExceptionDetails, QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.broker.store import Store
 from celery_strategies.contrib.stats.models import Usage, UsageByTenant
-from tests.admin import conftest as admin_fixtures
 from tests.admin.web.browser import DashboardPage, DashboardServer, start_browser
 from tests.admin.web.client import DashboardClient
 from tests.support.usage import send_usage
-
-store, fake_worker = admin_fixtures.store, admin_fixtures.fake_worker
-patient_backend = admin_fixtures.patient_backend
 
 
 @pytest.fixture(scope="session")

@@ -12,12 +12,10 @@ import pytest
 from celery_strategies import Backoff, Client, JobSelector, Tenant, limit, setup
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.worker.checks.registry import ADVICE
-from tests.admin import conftest as admin_fixtures
 from tests.admin.web.client import get_text
 from tests.support.waiting import sleep
 
 pytestmark = pytest.mark.slow
-timed_runs = admin_fixtures.timed_runs
 
 SLOTS = 6
 

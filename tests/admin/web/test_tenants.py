@@ -12,9 +12,6 @@ import pytest
 from celery_strategies import BacklogFullError
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.models.ids import normalize_tenant
-from tests.admin import conftest as admin_fixtures
-
-timed_runs = admin_fixtures.timed_runs
 
 
 def read_chart(client, path: str = "") -> dict[str, list[float | None]]:

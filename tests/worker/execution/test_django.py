@@ -1,4 +1,4 @@
-"""The thread of a Django job. ``tests/neighbours/test_django.py`` has real workers and a real database."""
+"""The thread of a Django job. ``tests/system/neighbours/test_django.py`` has real workers and a real database."""
 
 from __future__ import annotations
 

@@ -33,9 +33,9 @@ from celery_strategies.broker.probe import probe_server
 from celery_strategies.settings import Settings
 from tests.broker import conftest as broker_fixtures
 from tests.broker.fleet import KEYS
-from tests.layouts.storage import read_keys
 from tests.support.waiting import wait_until
 from tests.support.worker import PYTHONPATH, ROOT, project_environment
+from tests.system.layouts.storage import read_keys
 
 fleet = broker_fixtures.fleet
 

@@ -1,5 +1,5 @@
--- Count how the jobs of each queue end, until the next update takes the counts (see contrib/stats/store.py). Only scripts see
--- all outcomes, since a job also fails when its worker dies.
+-- Count how the jobs of each queue end, until the next update takes the counts (see contrib/stats/store.py). Only
+-- scripts see all outcomes, since a job also fails when its worker dies.
 --
 -- One hash has a field `<counter>:<run time bucket>:<task>` for each count, and `run_time::<task>` for the total run
 -- time in microseconds. Another has the failures by tenant.

@@ -1,8 +1,8 @@
 -- Schedule a run of messages with distant ETAs in one call. A slot takes two calls and a millisecond for each, so a job
 -- behind 70,000 reminders would wait for more than a minute.
 --
--- This is only a shortcut for wait_for_eta() in worker/execution/admission.py. A message that is unusual in any way ends the
--- run, and is left to a slot.
+-- This is only a shortcut for wait_for_eta() in worker/execution/admission.py. A message that is unusual in any way
+-- ends the run, and is left to a slot.
 local budget = require('budget')
 local hooks = require('hooks')
 local jobs = require('jobs')

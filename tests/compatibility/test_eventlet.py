@@ -1,9 +1,0 @@
-"""Compare the eventlet pool with stock Celery's."""
-
-from __future__ import annotations
-
-from tests.compatibility.base import StockComparison
-
-
-class TestEventlet(StockComparison):
-    pool = "eventlet"

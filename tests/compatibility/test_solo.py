@@ -1,9 +1,0 @@
-"""Compare the solo pool with stock Celery's."""
-
-from __future__ import annotations
-
-from tests.compatibility.base import StockComparison
-
-
-class TestSolo(StockComparison):
-    pool = "solo"

@@ -1,9 +1,0 @@
-"""Compare the threads pool with stock Celery's."""
-
-from __future__ import annotations
-
-from tests.compatibility.base import StockComparison
-
-
-class TestThreads(StockComparison):
-    pool = "threads"

@@ -1,5 +1,0 @@
-"""Write the compatibility page."""
-
-from tests.inventory.page import PAGE, render_page
-
-PAGE.write_text(render_page())

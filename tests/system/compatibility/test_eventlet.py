@@ -1,0 +1,9 @@
+"""Compare the eventlet pool with stock Celery's."""
+
+from __future__ import annotations
+
+from tests.system.compatibility.base import StockComparison
+
+
+class TestEventlet(StockComparison):
+    pool = "eventlet"

@@ -1,0 +1,14 @@
+"""Write the sample of the current layout."""
+
+import json
+from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests.support.redis_server import RedisServer
+from tests.system.layouts.scenario import create_sample
+from tests.system.layouts.storage import CURRENT_SAMPLE
+
+with TemporaryDirectory() as folder, closing(RedisServer(Path(folder))) as server:
+    CURRENT_SAMPLE.write_text(json.dumps(create_sample(server), indent=1) + "\n")
+print(f"Wrote {CURRENT_SAMPLE}")
