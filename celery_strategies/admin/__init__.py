@@ -1,6 +1,8 @@
-"""The Python API for inspecting and controlling queues. The commands and the dashboard are built on it.
+"""Everything for operators: the Python API, the commands, the dashboard, the metrics and the simulators.
 
-Its entry point is `Client`, which returns typed values and prints nothing. Only the names in `__all__` are public.
+Start with ``client.py``. Its `Client` returns typed values and prints nothing, and ``cli`` and ``web`` are built on it.
+``collect`` reads a snapshot from Redis, ``diagnosis`` finds problems in it, ``jobs`` finds and changes jobs, and
+``migration`` rolls back. No worker or producer needs this package. Only the names in `__all__` are public here.
 """
 
 from celery_strategies.admin.client import Client

@@ -1,4 +1,5 @@
-"""The producer side: tenant and group headers, priorities, batches, and task limit declarations.
+"""The producer's side: a new job's tenant, group and priority, the limits that tasks declare, and the backlog limit.
 
-Web processes import this package, so it must not import redis-py or worker code.
+Start with ``sender.py``, through which every message passes, and then ``tenant.py``. Web processes import this package,
+so it must not import redis-py or worker code.
 """

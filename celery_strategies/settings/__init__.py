@@ -1,6 +1,7 @@
 """The ``strategies_*`` settings: their definitions, validation and loading.
 
-This package does not connect to Redis, so it can check a configuration before a deployment.
+Start with ``Settings`` in ``models.py``. This package does not connect to Redis, so it can check a configuration before
+a deployment.
 """
 
 from celery_strategies.settings.loader import (

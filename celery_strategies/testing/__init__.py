@@ -1,6 +1,7 @@
-"""Run an app's jobs in a test's own process, on a temporary Redis. The fixtures are in ``celery_strategies_plugins``.
+"""Helpers for the tests of an app: run its jobs in the test's own process, on a temporary Redis.
 
-Producers and workers never import this package.
+Start with ``worker.py``. The pytest fixtures are in ``celery_strategies_plugins``. Producers and workers never import
+this package.
 """
 
 from celery_strategies.testing.jobs import Attempt

@@ -1,7 +1,8 @@
 """The process-wide changes to Celery, Kombu and billiard, and the uses of their private names.
 
-Read this folder to support a new release. ``tests/upstream`` checks the names, and ``admin/diagnosis/versions.py``
-has the bugs of older releases. Apart from ``patches``, the modules are divided by what they may import:
+Read this folder to support a new release, and start with ``patches.py``. ``tests/upstream`` checks the names, and
+``admin/diagnosis/versions.py`` has the bugs of older releases. ``spawning.py`` lets an app reach a process that isn't
+forked. The other modules are divided by what they may import:
 
 * ``app`` is for every process, and imports neither redis-py nor Celery's worker.
 * ``broker`` imports no Celery.

@@ -1,6 +1,7 @@
 """The ``celery strategies`` command group: argument parsing and output around :mod:`celery_strategies.admin`.
 
-Subcommands (and Rich) are imported on demand. Celery finds the group through ``celery_strategies_plugins.command``.
+Start with ``SECTIONS`` below, which names the module of each subcommand. Subcommands (and Rich) are imported on demand.
+Celery finds the group through ``celery_strategies_plugins.command``.
 """
 
 from __future__ import annotations

@@ -1,1 +1,4 @@
-"""State that the processes of one worker share: the slot table, the control log, the run log and wakeup pipes."""
+"""State that the processes of one worker share: the slot table, the control log, the run log and wakeup pipes.
+
+Start with ``shared.py``, which creates them all.
+"""

@@ -1,1 +1,4 @@
-"""Unique and debounced jobs: a call is dropped or merged while an equal job holds its key."""
+"""Unique and debounced jobs: a call is dropped or merged while an equal job holds its key.
+
+Start with ``declarations.py``, and then ``publisher.py``. ``lua/_unique.lua`` has the rules.
+"""

@@ -1,4 +1,7 @@
-"""The registry of system checks, and the checks that a starting worker runs. The others are in ``admin/diagnosis``."""
+"""The registry of system checks, and the checks that a starting worker runs. The others are in ``admin/diagnosis``.
+
+Start with ``registry.py``. ``step.py`` is the bootstep that logs the findings.
+"""
 
 from celery_strategies.worker.checks import app, order, server, setup  # They register their checks.
 from celery_strategies.worker.checks.registry import Finding, register, remove_silenced, run
