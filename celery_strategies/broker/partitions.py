@@ -6,8 +6,8 @@ A cluster has several. Its transport supplies a subclass of :class:`Partitions`.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING
 
-from celery import Celery
 from kombu import Connection
 
 from celery_strategies.broker.connect import REPLY_TIMEOUT, get_cluster_transport
@@ -17,6 +17,9 @@ from celery_strategies.broker.store import Store
 from celery_strategies.errors import invalid_setting
 from celery_strategies.settings import LimitRule
 from celery_strategies.settings.models import DEFAULT_PARTITION, MAPPING_SETTING, NEEDS_CLUSTER
+
+if TYPE_CHECKING:
+    from celery import Celery
 
 
 class PartitionStore(OperatorStore):
