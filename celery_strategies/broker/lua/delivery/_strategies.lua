@@ -75,9 +75,9 @@ function compute.rotation(fetch, facts)
   return rotate(#fetch.names, tonumber(fetch.last_position) or 0)
 end
 
--- The queues, beginning with the one that has gone longest without a turn: see _turns.lua.
+-- The queues, beginning with the one that has gone longest without a turn: see _queue_turns.lua.
 function compute.turns(fetch)
-  fetch.turns = require('turns').get_order(fetch.stored_turns, #fetch.names)
+  fetch.turns = require('queue_turns').get_order(fetch.stored_turns, #fetch.names)
   return fetch.turns
 end
 
@@ -131,7 +131,7 @@ function strategies.record_start(fetch, position, reservation)
     require('least_busy').record_start(fetch, position, reservation)
   end
   if fetch.turns then
-    return 'turns', require('turns').encode(fetch.turns, position)
+    return 'turns', require('queue_turns').encode(fetch.turns, position)
   end
   return 'round_robin', ('%d'):format(position)
 end

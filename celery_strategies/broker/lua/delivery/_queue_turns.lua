@@ -5,10 +5,10 @@
 -- would give every other turn to a, and none to b.
 --
 -- The field `turns` of the worker's hash has the order, as positions in the rank order: for example, '2 3 1'.
-local turns = {}
+local queue_turns = {}
 
 -- Return the positions from 1 to `count` in the order of their turns. A queue that is new to the worker goes first.
-function turns.get_order(encoded, count)
+function queue_turns.get_order(encoded, count)
   local order = {}
   local is_stored = {}
   for digits in (encoded or ''):gmatch('%d+') do
@@ -27,7 +27,7 @@ function turns.get_order(encoded, count)
 end
 
 -- Return a result of get_order() as it is stored, with the position `served` moved to its end.
-function turns.encode(order, served)
+function queue_turns.encode(order, served)
   local others = {}
   for _, position in ipairs(order) do
     if position ~= served then
@@ -37,4 +37,4 @@ function turns.encode(order, served)
   return table.concat(others, ' ') .. ' ' .. served
 end
 
-return turns
+return queue_turns
