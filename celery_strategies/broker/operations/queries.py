@@ -567,7 +567,7 @@ def get_subqueue_index(
         if score
     }
     busy = {priority for (priority, _), score in finish_times.items() if score == -math.inf}
-    for priority in busy:  # See lua/fair_share/_fair_share.lua.
+    for priority in busy:  # See lua/fair_share/_tenants.lua.
         for entry, _ in store.scan_items("ZSCAN", store.keys.loads(queue, priority)):
             finish_time, _, _, tenant = entry.decode(errors="replace").split(" ", 3)
             if (priority, subqueue := SubqueueId.parse(tenant)) in finish_times:

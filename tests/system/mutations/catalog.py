@@ -104,7 +104,7 @@ MUTATIONS = {
     ),
     "fetch-overlooks-other-tenants": Mutation(
         "broker/lua/delivery/_selection.lua",
-        "require('fair_share').has_eligible(queue, fetch.priorities[position])",
+        "require('tenants').has_eligible(queue, fetch.priorities[position])",
         "false",
     ),
     "fetch-keeps-its-timer-secret": Mutation(
@@ -178,16 +178,16 @@ MUTATIONS = {
         "backoff_until",
     ),
     "no-tenant-is-passed-over": Mutation(
-        "broker/lua/fair_share/_fair_share.lua", "load >= level * constants.LOAD_TOLERANCE", "false"
+        "broker/lua/fair_share/_loads.lua", "load >= level * constants.LOAD_TOLERANCE", "false"
     ),
     "several-jobs-are-exempt": Mutation(
-        "broker/lua/fair_share/_fair_share.lua", "reservations.find(usual.exempt_tag)", "false"
+        "broker/lua/fair_share/_loads.lua", "reservations.find(usual.exempt_tag)", "false"
     ),
     "newer-job-is-exempt": Mutation(
-        "broker/lua/fair_share/_fair_share.lua", "return arrival < other", "return true"
+        "broker/lua/fair_share/_loads.lua", "return arrival < other", "return true"
     ),
     "exempt-on-few-slots": Mutation(
-        "broker/lua/fair_share/_fair_share.lua", "< constants.MIN_RUNNING_FOR_EXEMPTION", "< 0"
+        "broker/lua/fair_share/_loads.lua", "< constants.MIN_RUNNING_FOR_EXEMPTION", "< 0"
     ),
     "exempt-when-sharing-by-jobs": Mutation(
         "broker/lua/fair_share/_fair_share.lua",
@@ -196,8 +196,7 @@ MUTATIONS = {
     ),
     "ended-job-keeps-its-load": Mutation(
         "broker/lua/fair_share/_fair_share.lua",
-        "    reposition(state, delta)\n  end\n  reposition_elsewhere(state)",
-        "    reposition(state, delta)\n  end",
+        "tenants.reposition_elsewhere(state)",
     ),
     "idle-slots-cost-credit": Mutation(
         "broker/lua/fair_share/_fair_share.lua",
@@ -208,12 +207,12 @@ MUTATIONS = {
         "broker/lua/fair_share/_fair_share.lua", "if other ~= tenant then", "if false then"
     ),
     "one-export-sets-the-mean": Mutation(
-        "broker/lua/fair_share/_fair_share.lua",
+        "broker/lua/fair_share/_run_times.lua",
         "if is_free and run_time_ms",
         "if false and run_time_ms",
     ),
     "long-jobs-stay-outliers": Mutation(
-        "broker/lua/fair_share/_fair_share.lua", " and outliers < constants.MAX_OUTLIERS"
+        "broker/lua/fair_share/_run_times.lua", " and outliers < constants.MAX_OUTLIERS"
     ),
     "wait-list-ignores-weight": Mutation(
         "broker/lua/limits/_wait_lists.lua",
@@ -398,7 +397,7 @@ COMPARISON_MUTATIONS = {
 #: Each of these changes whose turn it is, which the model doesn't know. The tests of G5's bound must notice.
 TURN_MUTATIONS = {
     "idle-tenant-catches-up": Mutation(
-        "broker/lua/fair_share/_fair_share.lua", "turn.count > 0 or not turn.share_by_time", "true"
+        "broker/lua/fair_share/_loads.lua", "turn.count > 0 or not turn.share_by_time", "true"
     ),
 }
 MUTATIONS |= LIFECYCLE_MUTATIONS | COMPARISON_MUTATIONS | TURN_MUTATIONS

@@ -5,11 +5,11 @@
 -- Safe to repeat: the second call finds the references.
 local classifier = require('classifier')
 local failed_jobs = require('failed_jobs')
-local fair_share = require('fair_share')
 local jobs = require('jobs')
 local queues = require('queues')
 local reservations = require('reservations')
 local subqueues = require('subqueues')
+local tenants = require('tenants')
 
 -- Return whether a job is in the place that its record names.
 local function is_in_place(job)
@@ -18,7 +18,7 @@ local function is_in_place(job)
       and (job.kind ~= 'history' or call('ZSCORE', keys.history(job.queue), job.member))
   elseif job.state == models.RecordState.QUEUED then
     return call('ZSCORE', keys.jobs(job.queue, job.priority, job.subqueue), job.ref)
-      and fair_share.get_score(job.queue, job.priority, job.subqueue)
+      and tenants.get_score(job.queue, job.priority, job.subqueue)
   elseif job.state == models.RecordState.OUTBOX then
     return call('LPOS', keys.outbox, job.ref)
   elseif job.state == models.RecordState.UNREPORTED then

@@ -8,8 +8,10 @@
 -- Safe to repeat: call it until both numbers are 0.
 local budget = require('budget')
 local fair_share = require('fair_share')
+local loads = require('loads')
 local scheduled = require('scheduled')
 local subqueues = require('subqueues')
+local tenants = require('tenants')
 local unique = require('unique')
 
 local queue = ARGV[2]
@@ -28,10 +30,10 @@ end
 -- nil.
 local function select_subqueue(priority)
   local last, score = unpack(call('ZREVRANGE', keys.subqueues(queue, priority), 0, 0, 'WITHSCORES'))
-  if not last or score == fair_share.BLOCKED then
+  if not last or score == tenants.BLOCKED then
     return last
   end
-  local turn = fair_share.peek(queue, priority)
+  local turn = loads.peek(queue, priority)
   call('DEL', keys.unblocked(queue, priority, turn.tenant))
   fair_share.charge(turn)
   return turn.tenant

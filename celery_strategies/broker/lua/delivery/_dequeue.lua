@@ -3,11 +3,13 @@ local classifier = require_lazily('classifier')
 local fair_share = require('fair_share')
 local jobs = require('jobs')
 local limits = require_lazily('limits')
+local loads = require('loads')
 local messages = require('messages')
 local queues = require('queues')
 local reservations = require('reservations')
 local revokes = require('revokes')
 local subqueues = require('subqueues')
+local tenants = require('tenants')
 local wait_lists = require_lazily('wait_lists')
 
 local dequeue = {}
@@ -48,7 +50,7 @@ local function block(queue, priority, subqueue, limit_id)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   if not throttled_by then
     wait_lists.add(limit_id, queue, priority, subqueue, clock.precise_ms)
-    return fair_share.block(queue, priority, tenant)
+    return tenants.block(queue, priority, tenant)
   elseif limit_id == throttled_by then
     wait_lists.put_back(queue, priority, subqueue)
   else -- It waits for its tenant's limit, before the tenant's main subqueue.
@@ -133,7 +135,7 @@ local function check_turn(turn, options, only_looks)
       limits.keep_permit(throttled_by, queue, exhausted)
     end
   elseif not throttled_by and subqueues.is_sequence_blocked(queue, priority, tenant, options) then
-    fair_share.block(queue, priority, tenant)
+    tenants.block(queue, priority, tenant)
   else
     return subqueue, states
   end
@@ -297,7 +299,7 @@ local function pop_next(queue, priorities, lists, options, tag)
     local reservation, job, states = pop_eligible(queue, priority, options, tag)
     if job then
       return reservation, job, states
-    elseif not may_block() and fair_share.has_eligible(queue, priority) then
+    elseif not may_block() and tenants.has_eligible(queue, priority) then
       this_call.has_given_up = true
       return nil -- No other job of the queue may overtake the tenants that this call has not reached.
     end
@@ -346,7 +348,7 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
 end
 
 -- Look for the job of one priority of a queue that a slot would fetch if it gave up a reservation. Returns the turn of
--- that job's tenant (see fair_share.peek), or nil. For a job in Kombu's list, the turn has only `tenant` and
+-- that job's tenant (see loads.peek), or nil. For a job in Kombu's list, the turn has only `tenant` and
 -- `is_in_kombu_list`. Takes no job, but classifies and blocks as pop() does.
 function dequeue.peek(reservation, queue, priority)
   local list = keys.kombu_list(queue, priority)
@@ -365,17 +367,17 @@ function dequeue.peek(reservation, queue, priority)
     return nil
   elseif options.tenant_header then
     local _, put_off = classify_new(queue, priority, { list }, options, 1)
-    if put_off[priority] and not fair_share.has_eligible(queue, priority) then
+    if put_off[priority] and not tenants.has_eligible(queue, priority) then
       classifier.classify(queue, priority, options, 1, true)
     end
   end
-  local turn = fair_share.peek(queue, priority)
+  local turn = loads.peek(queue, priority)
   while turn and may_block() do
     if check_turn(turn, options, true) then
       return turn
     end
     note_block()
-    turn = fair_share.peek(queue, priority)
+    turn = loads.peek(queue, priority)
   end
   local is_listed = not options.tenant_header and (commands.call_list('LLEN', list) or 0) > 0
   if is_listed and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) then

@@ -123,13 +123,13 @@ function least_busy.record_start(fetch, position, reservation)
   if reservation.limits[1] ~= limit_id and running.add(limit_id, tenant, reservation.tag) then
     table.insert(reservation.limits, 1, limit_id)
     if fetch.options[position] then
-      require('fair_share').update_load(queue, tenant)
+      require('loads').update(queue, tenant)
     end
   end
   if #fetch.names > 1 then
     reservation.is_timed = true
     reservation.is_borrowed = fetch.is_discounted[position] or queue == fetch.preferred_queue or nil
-    require('fair_share').save_run_times(queue, constants.STARTED_AT_FIELD, clock.now_ms)
+    require('run_times').save(queue, constants.STARTED_AT_FIELD, clock.now_ms)
     if reservation.is_borrowed and tenant == ids.NO_TENANT then
       call('HINCRBY', keys.run_times(queue), constants.BORROWED_FIELD, '1')
     end

@@ -231,7 +231,7 @@ local function has_jobs(fetch, position)
     return true
   end
   local queue = fetch.names[position]
-  return fetch.options[position] and require('fair_share').has_eligible(queue, fetch.priorities[position])
+  return fetch.options[position] and require('tenants').has_eligible(queue, fetch.priorities[position])
 end
 
 -- Set the marker of the queue at a position, for the next idle worker. After an empty fetch, any jobs that are left may

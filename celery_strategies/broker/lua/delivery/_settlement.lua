@@ -7,6 +7,7 @@ local limits = require('limits')
 local queues = require('queues')
 local reservations = require('reservations')
 local subqueues = require('subqueues')
+local tenants = require('tenants')
 local wait_lists = require_lazily('wait_lists')
 
 local settlement = {}
@@ -131,7 +132,7 @@ end
 local function returns_to_kombu(reservation, options)
   return not (reservation.subqueue or reservation.ordered or options.tenant_header)
     and not ids.parse_broadcast_queue(reservation.queue)
-    and not fair_share.get_score(reservation.queue, reservation.priority, ids.NO_TENANT)
+    and not tenants.get_score(reservation.queue, reservation.priority, ids.NO_TENANT)
 end
 
 -- Put a reserved job before the backlog of its tenant and priority. Unless `keep_charge` is set, refund the tenant's

@@ -1,8 +1,10 @@
 -- Set a priority's virtual time back before it outgrows the precision of a number. Above 2^53, which is 35 days of work
 -- for a lone tenant, a finish time has no room for its tie breaker. All times move by the same amount, so the order of
--- the tenants stays the same. _fair_share.lua explains the data.
+-- the tenants stays the same. _tenants.lua explains the data.
 --
 -- This takes one pass over the priority's eligible tenants. The more of those there are, the slower the time grows.
+local tenants = require('tenants')
+
 local rebase = {}
 
 -- The new virtual time. Below it, there is room for credit and for the tenants that were passed over.
@@ -23,10 +25,10 @@ local function move_index(queue, priority, shift)
 end
 
 -- Move the finish times of the tenants that have running jobs.
-local function move_loads(queue, priority, shift, adjust)
+local function move_loads(queue, priority, shift)
   for _, entry in ipairs(call('ZRANGE', keys.loads(queue, priority), '0', '-1')) do
     local finish_time, tenant = entry:match('^(%S+) %d+ %S+ (.*)$')
-    adjust(queue, priority, tenant, move(finish_time, shift) - finish_time)
+    tenants.adjust(queue, priority, tenant, move(finish_time, shift) - finish_time)
   end
 end
 
@@ -46,12 +48,11 @@ end
 
 -- Set a priority's virtual time, which is now `virtual_time`, to BASE_TIME. The turn that a tenant keeps while all its
 -- jobs are throttled is not moved, because there is no list of those. That tenant returns once like any other.
--- `adjust` is fair_share.adjust().
-function rebase.run(queue, priority, virtual_time, adjust)
+function rebase.run(queue, priority, virtual_time)
   local shift = virtual_time - BASE_TIME
   call('HSET', keys.state(queue), 'time:' .. priority, BASE_TIME)
   move_index(queue, priority, shift)
-  move_loads(queue, priority, shift, adjust)
+  move_loads(queue, priority, shift)
   move_last_turns(queue, priority, shift)
 end
 

@@ -3,6 +3,7 @@
 -- Returns: nil
 -- Safe to repeat: an unchanged weight changes no finish time.
 local fair_share = require('fair_share')
+local tenants = require('tenants')
 
 local queue = ARGV[2]
 local tenant = ARGV[3]
@@ -17,5 +18,5 @@ local overrides = cjson.decode(call('HGET', keys.state(queue), 'weight_overrides
 overrides[tenant] = weight and ARGV[4]
 commands.set_or_delete(keys.state(queue), 'weight_overrides', next(overrides) and cjson.encode(overrides))
 for priority = 0, constants.LAST_PRIORITY do
-  fair_share.adjust(queue, priority, tenant, fair_share.get_stride(queue, priority, tenant) - old_strides[priority])
+  tenants.adjust(queue, priority, tenant, fair_share.get_stride(queue, priority, tenant) - old_strides[priority])
 end

@@ -4,6 +4,7 @@
 -- capacity again, the first waiter of each queue is unblocked. Nothing is reserved for a waiter, so a worker that dies
 -- before fetching holds up no other worker.
 local fair_share = require('fair_share')
+local loads = require('loads')
 local precedence = require('precedence')
 local queues = require('queues')
 local running = require('running')
@@ -164,7 +165,7 @@ end
 function limits.mark_count_changed(limit_id)
   local _, queue, tenant = ids.parse_limit(limit_id)
   if queue and tenant then
-    fair_share.update_load(queue, tenant)
+    loads.update(queue, tenant)
   end
   limits.mark_changed(limit_id)
 end

@@ -1,7 +1,7 @@
 -- The subqueues that wait for a limit, in one sorted set for each limit and queue. Higher priorities go first.
 --
 -- A tenant limit's wait list is in order of arrival. A task limit goes to the waiter that has had the least of it for
--- its weight: the fewest calls or units of a rate, or the fewest slots of a concurrency. As in _fair_share.lua, that is
+-- its weight: the fewest calls or units of a rate, or the fewest slots of a concurrency. As in _turns.lua, that is
 -- measured in virtual time. The limit has one for each priority, which its wait lists in all queues share.
 -- A tenant that waits in several queues has a position in each. Every new one follows the tenant's latest, so together
 -- they come up as often as a single one would.
@@ -9,8 +9,11 @@
 -- An unblocked waiter still needs a slot, and the limit does not stand idle until it has one. A waiter therefore *lags*
 -- if the virtual time has passed its position. It then does not wait for its tenant's turn.
 local fair_share = require('fair_share')
+local loads = require('loads')
 local queues = require('queues')
 local running = require('running')
+local tenants = require('tenants')
+local turns = require('turns')
 
 local wait_lists = {}
 
@@ -37,7 +40,7 @@ local MAX_HEAD_START_MS = 1000
 local function get_step(queue, priority, tenant, limit_id)
   local is_rate = require('precedence').read(limit_id, {}).interval_ms ~= nil
   local stride = fair_share.get_stride(queue, priority, tenant, is_rate)
-  return math.max(1, math.min(MAX_STEP, math.floor(DEFAULT_STEP * stride / fair_share.DEFAULT_STRIDE + 0.5)))
+  return math.max(1, math.min(MAX_STEP, math.floor(DEFAULT_STEP * stride / turns.DEFAULT_STRIDE + 0.5)))
 end
 
 -- Return the field of the queue's state hash with a throttled subqueue's position, which outlasts an unblocking.
@@ -126,8 +129,8 @@ function wait_lists.join(queue, priority, subqueue)
   end
   local step = get_step(queue, priority, tenant, limit_id)
   local lag = virtual_time - math.floor(previous or virtual_time)
-  local turns = lag > 0 and constants.CATCH_UP_TURNS * math.max(1, running.count(limit_id), tonumber(refund) or 0) or 0
-  set_position(limit_id, queue, priority, subqueue, virtual_time - math.min(lag, turns * step) + step + tie_breaker)
+  local steps = lag > 0 and constants.CATCH_UP_TURNS * math.max(1, running.count(limit_id), tonumber(refund) or 0) or 0
+  set_position(limit_id, queue, priority, subqueue, virtual_time - math.min(lag, steps * step) + step + tie_breaker)
 end
 
 -- Put a throttled subqueue back at its position, as when others have used up its task limit before its turn came.
@@ -218,7 +221,7 @@ function wait_lists.forget_position(queue, priority, subqueue)
     end
   end
   call('HDEL', keys.state(queue), position_field(priority, subqueue))
-  fair_share.clear_lagging(queue, priority, subqueue)
+  loads.clear_lagging(queue, priority, subqueue)
 end
 
 -- Return whether a limit is shared by slots. A mere rate is not, and costs go first.
@@ -230,7 +233,7 @@ end
 -- highest priority is searched. `queue_names` has the queue of each waiter, or a single one for all.
 local function select_by_load(limit_id, waiters, queue_names)
   local best = 1
-  local loads = {}
+  local waiter_loads = {}
   local level = math.huge
   for i, waiter in ipairs(waiters) do
     local priority, subqueue = ids.parse_waiter(waiter)
@@ -240,13 +243,13 @@ local function select_by_load(limit_id, waiters, queue_names)
     local tenant = ids.parse_subqueue(subqueue)
     local queue = queue_names[i] or queue_names[1]
     local count = running.count_tenant(limit_id, tenant)
-    local weight = fair_share.get_weight(queue, priority, tenant)
-    loads[i] = count / weight
+    local weight = turns.get_weight(queue, priority, tenant)
+    waiter_loads[i] = count / weight
     level = math.min(level, (count + 1) / weight)
-    while best < i and fair_share.is_passed_over(loads[best], level) do
+    while best < i and loads.is_passed_over(waiter_loads[best], level) do
       best = best + 1
     end
-    if loads[best] == 0 then
+    if waiter_loads[best] == 0 then
       break
     end
   end
@@ -281,7 +284,7 @@ function wait_lists.unblock_next(limit_id, queue, state)
     call('ZADD', keys.unblocked(queue, priority, tenant), 'NX', clock.now_us, subqueue)
     -- A tenant that fills its share with other jobs would be passed over whenever the limit has capacity.
     if wait_lists.is_lagging(queue, priority, subqueue) then
-      fair_share.mark_lagging(queue, priority, subqueue)
+      loads.mark_lagging(queue, priority, subqueue)
     end
   end
   wait_lists.unblock_tenant(queue, priority, tenant)
@@ -343,12 +346,12 @@ end
 -- Make a tenant eligible, unless it already is. If its own limit has no capacity, the next fetch blocks it again. A
 -- blocked tenant leaves that limit's wait list. Always marks the queue as activated.
 function wait_lists.unblock_tenant(queue, priority, tenant)
-  local score = fair_share.get_score(queue, priority, tenant)
-  if score == fair_share.BLOCKED then
+  local score = tenants.get_score(queue, priority, tenant)
+  if score == tenants.BLOCKED then
     wait_lists.remove(ids.tenant_limit(queue, tenant), queue, priority, tenant)
     wait_lists.remove(ids.overall_limit(tenant), queue, priority, tenant)
   end
-  if not score or score == fair_share.BLOCKED then
+  if not score or score == tenants.BLOCKED then
     fair_share.activate(queue, priority, tenant, not score)
   end
   fair_share.mark_activated(queue)

@@ -1,8 +1,8 @@
 -- Look at the waiting jobs of a queue as a whole, or delete them.
-local fair_share = require('fair_share')
 local hooks = require('hooks')
 local jobs = require('jobs')
 local limits = require('limits')
+local loads = require('loads')
 local queues = require('queues')
 local scheduled = require_lazily('scheduled')
 local subqueues = require_lazily('subqueues')
@@ -21,7 +21,7 @@ function backlog.peek(queue, priorities)
     return nil
   end
   for priority in priorities:gmatch('%d') do
-    local turn = fair_share.peek(queue, priority)
+    local turn = loads.peek(queue, priority)
     local subqueue = turn and subqueues.select_next(queue, priority, turn.tenant, queues.get_options(queue) or {})
     local ref = subqueue and call('ZRANGE', keys.jobs(queue, priority, subqueue), '0', '0')[1]
     local message = ref and jobs.get_message({ ref = ref })

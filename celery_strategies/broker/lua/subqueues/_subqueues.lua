@@ -12,6 +12,7 @@ local hooks = require('hooks')
 local jobs = require('jobs')
 local limits = require_lazily('limits')
 local queues = require('queues')
+local tenants = require('tenants')
 local wait_lists = require_lazily('wait_lists')
 
 local subqueues = {}
@@ -68,7 +69,7 @@ end
 -- Unblock a tenant in every priority where it is blocked, since its jobs may have waited to keep their order.
 local function unblock_sequences(queue, tenant)
   for priority = 0, constants.LAST_PRIORITY do
-    if fair_share.get_score(queue, priority, tenant) == fair_share.BLOCKED then
+    if tenants.get_score(queue, priority, tenant) == tenants.BLOCKED then
       wait_lists.unblock_tenant(queue, priority, tenant)
     end
   end
@@ -158,10 +159,10 @@ end
 function subqueues.register(queue, priority, subqueue)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   if not throttled_by then
-    if not fair_share.get_score(queue, priority, tenant) then
+    if not tenants.get_score(queue, priority, tenant) then
       fair_share.activate(queue, priority, tenant)
     end
-  elseif fair_share.block(queue, priority, subqueue) then
+  elseif tenants.block(queue, priority, subqueue) then
     call('ZADD', keys.by_tenant(queue), '0', get_tenant_member(priority, subqueue))
     wait_lists.join(queue, priority, subqueue)
     limits.count_subqueues(throttled_by, 1)

@@ -4,10 +4,10 @@
 -- ARGV: prefix, queue, priority, ZSCAN cursor ('0' to begin)
 -- Returns: the next cursor, which is '0' after the last batch
 -- Safe to repeat: a subqueue is unblocked only if its limit has capacity.
-local fair_share = require('fair_share')
 local limits = require('limits')
 local queues = require('queues')
 local subqueues = require('subqueues')
+local tenants = require('tenants')
 local wait_lists = require('wait_lists')
 
 local queue = ARGV[2]
@@ -32,7 +32,7 @@ if #entries > 0 then
   queues.enable_subqueues(queue) -- No heartbeat restores the lost options of a plain queue.
 end
 for i = 1, #entries, 2 do
-  if entries[i + 1] == fair_share.BLOCKED then
+  if entries[i + 1] == tenants.BLOCKED then
     local subqueue = entries[i]
     local tenant, throttled_by = ids.parse_subqueue(subqueue)
     for _, limit_id in ipairs({ ids.tenant_limit(queue, tenant), ids.overall_limit(tenant) }) do

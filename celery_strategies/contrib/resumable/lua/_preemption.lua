@@ -8,13 +8,14 @@
 --   yield_claim      names the slot that is being vacated for a queue. No other job yields until that slot has fetched.
 --   yield_candidate  names the job of a queue that should yield first. Suppose that `acme` holds three slots and `bolt`
 --                    one. If `bolt` yielded to a third tenant, `acme` would then have to yield to `bolt`.
+local competition = require('competition')
 local dequeue = require('dequeue')
-local fair_share = require('fair_share')
 local limits = require_lazily('limits')
+local loads = require('loads')
 local queues = require('queues')
 local reservations = require('reservations')
 local running = require('running')
-local subqueues = require('subqueues')
+local turns = require('turns')
 local workers = require('workers')
 
 local preemption = {}
@@ -61,7 +62,7 @@ local function find_better_candidate(reservation)
   local tenant = ids.parse_subqueue(reservation.subqueue)
   local priority = tonumber(reservation.priority)
   local worker_id = reservations.parse_tag(reservation.tag)
-  local weight = fair_share.get_weight(reservation.queue, priority, tenant, reservation.weight)
+  local weight = turns.get_weight(reservation.queue, priority, tenant, reservation.weight)
   local own = { worker_id = worker_id, tenant = tenant, priority = priority, weight = weight }
   local other = read_record(key, CANDIDATE_MS) or own
   local is_higher = get_load(reservation.queue, other) * constants.LOAD_TOLERANCE > get_load(reservation.queue, own)
@@ -92,10 +93,10 @@ local function holds_as_much(turn, reservation, selection, equal_may_go)
     own = own + running.count(ids.tenant_limit(selected.queue, tenant))
     other = other + running.count(ids.tenant_limit(selected.queue, turn.tenant))
   end
-  local weight = fair_share.get_weight(reservation.queue, reservation.priority, tenant, reservation.weight)
+  local weight = turns.get_weight(reservation.queue, reservation.priority, tenant, reservation.weight)
   own = math.max(1, own) / weight
   other = other / turn.weight
-  return fair_share.is_passed_over(other, own) and not (equal_may_go and fair_share.is_passed_over(own, other))
+  return loads.is_passed_over(other, own) and not (equal_may_go and loads.is_passed_over(own, other))
 end
 
 -- Return the rank of a queue. One that the worker no longer consumes counts as one of the last.
@@ -152,10 +153,10 @@ local function loses_turn(reservation, selection, time_slice_ms)
   if not turn then
     return false
   end
-  local loses, by_turn = fair_share.compete(reservation, turn, subqueues.get_next_arrival)
+  local loses, by_turn = competition.loses(reservation, turn)
   local since_ms = math.abs(clock.now_ms - (reservation.charged_at or 0))
   if not loses and by_turn and since_ms >= time_slice_ms and not reservation.share_by_time then
-    fair_share.charge_time_slice(reservation)
+    competition.charge_time_slice(reservation)
     reservation.charged_at = clock.now_ms
     reservations.save(reservation)
   end
