@@ -32,9 +32,9 @@ from celery_strategies.admin.jobs.custom_states import read_stored_states
 from celery_strategies.admin.jobs.search import SHORT_ID_PATTERN
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job
-from celery_strategies.admin.simulation.fair_share import is_passed_over, select_first
+from celery_strategies.admin.simulation.fair_share import is_exempt, is_passed_over, select_first
 from celery_strategies.admin.snapshot import FINISHED_STATES, JobState, Queue, Snapshot
-from celery_strategies.broker.constants import LOCK_TTL_MS, MIN_RUNNING_FOR_EXEMPTION
+from celery_strategies.broker.constants import LOCK_TTL_MS
 from celery_strategies.broker.models import CancelReason, DeliveryTag, LimitId
 from celery_strategies.broker.models.messages import parse_time
 from celery_strategies.broker.operations.limits import Limit
@@ -458,16 +458,19 @@ class _Explainer:
         ]:
             yield f"{format_tenant(tenant.name)} is served after {format_names(ahead)}{at_least}"
 
-    def _is_next_job_exempt(self, tenants: list[str | None]) -> bool:
+    def _is_next_job_exempt(self, names: list[str | None]) -> bool:
         """Return whether the first of some tenants, in the order of their turns, goes next despite its load."""
-        usual = select_first([self.queue.tenants[name] for name in tenants]).name
-        if usual == tenants[0] or not self._may_start_exempt_job():
-            return False
-        arrival = self._get_next_arrival(tenants[0])
-        displaced = self._get_next_arrival(usual)
-        if arrival is None or displaced is None:
-            return False
-        return arrival < displaced
+        queue = self.queue
+        tenants = [queue.tenants[name] for name in names]
+        exempt_tag = get_exempt_tag(self.store, queue.name)
+        return is_exempt(
+            tenants[0],
+            select_first(tenants),
+            lambda tenant: self._get_next_arrival(tenant.name),
+            by_time=queue.options.share_by_time,
+            running=self._count_running_at_next_start(),
+            has_exempt_job=any(job.delivery_tag == exempt_tag for job in queue.running_jobs),
+        )
 
     def _get_next_arrival(self, tenant: str | None) -> int | None:
         """Return the arrival of an eligible tenant's next job in this job's priority, or None if that has left."""
@@ -477,19 +480,15 @@ class _Explainer:
         ]
         return get_next_arrival(self.store, min(lists, key=lambda other: other.order_in_tenant))
 
-    def _may_start_exempt_job(self) -> bool:
-        """Return whether the queue's next job may be that of a tenant which is passed over."""
+    def _count_running_at_next_start(self) -> int:
+        """Return how many of the queue's jobs will be running when its next job is fetched."""
         queue = self.queue
         running = len(queue.running_jobs)
         held = [job.queue for worker in queue.consumers for job in worker.running_jobs]
-        if queue.limit.is_full or held.count(queue.name) >= sum(
-            worker.slots for worker in queue.consumers
-        ):
-            running -= 1  # One of the queue's jobs must end before the next can start.
-        if not queue.options.share_by_time or running < MIN_RUNNING_FOR_EXEMPTION:
-            return False
-        tag = get_exempt_tag(self.store, queue.name)
-        return all(job.delivery_tag != tag for job in queue.running_jobs)
+        slots = sum(worker.slots for worker in queue.consumers)
+        if queue.limit.is_full or held.count(queue.name) >= slots:
+            return running - 1  # One of the queue's jobs must end before the next can start.
+        return running
 
     def check_limits(self) -> Iterator[str]:
         """Report exhausted limits, and the running jobs that fill them."""

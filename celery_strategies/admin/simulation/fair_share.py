@@ -1,4 +1,4 @@
-"""Fair share without Redis: the twin of ``broker/lua/fair_share/_fair_share.lua``, which explains the rule.
+"""Fair share without Redis: the twin of ``broker/lua/fair_share``, whose ``_fair_share.lua`` introduces the rules.
 
 It serves ``explain`` and ``simulate``, and ``tests/admin/simulation/test_replay.py`` compares the two.
 """
@@ -9,7 +9,7 @@ import bisect
 import itertools
 import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
@@ -59,6 +59,31 @@ def select_first(tenants: Sequence[AnyContender]) -> AnyContender:
     """Return the first of some tenants, in the order of their turns, that no other passes over."""
     neediest = min(tenants, key=lambda tenant: (tenant.running + 1) / tenant.weight)
     return next(tenant for tenant in tenants if not is_passed_over(tenant, neediest))
+
+
+def is_exempt(
+    earliest: AnyContender,
+    usual: AnyContender,
+    get_arrival: Callable[[AnyContender], int | None],
+    *,
+    by_time: bool,
+    running: int,
+    has_exempt_job: bool,
+) -> bool:
+    """Return whether a tenant's next job starts although the tenant is passed over.
+
+    Args:
+        earliest: The tenant with the earliest turn.
+        usual: The tenant that goes next otherwise.
+        get_arrival: Returns the number of a tenant's next job among all jobs of the queue, or None if it is unknown.
+        by_time: Whether the queue shares by time.
+        running: The number of the queue's running jobs.
+        has_exempt_job: Whether one of those is exempt.
+    """
+    if earliest is usual or not by_time or has_exempt_job or running < MIN_RUNNING_FOR_EXEMPTION:
+        return False
+    arrival, displaced = get_arrival(earliest), get_arrival(usual)
+    return arrival is not None and displaced is not None and arrival < displaced
 
 
 @dataclass
@@ -150,20 +175,27 @@ class FairQueue(Generic[Job]):
 
     def peek(self) -> tuple[str, int, float | None]:
         """Return the next tenant, its running jobs, and its expected run time, if known. A job must wait."""
-        tenant = self._select()
+        tenant = self._select(self._get_busy_candidates())
         if self._by_time and not tenant.name:
             return tenant.name, tenant.running, self._no_tenant_recent
         return tenant.name, tenant.running, self._mean_run_times.get(tenant.name)
 
     def start(self) -> tuple[Job, Start]:
         """Remove the next job, and count it as running. The queue must not be empty."""
-        tenant = usual = self._select()
-        if self._by_time and self.running >= MIN_RUNNING_FOR_EXEMPTION and not self._has_exempt_job:
-            # Redis compares only MAX_CANDIDATES more loads, which takes over a hundred slots or many weights to matter.
-            first = min([usual, *self._get_busy_candidates()], key=lambda state: state.finish_time)
-            if first.jobs[0].arrival < usual.jobs[0].arrival:
-                tenant = first
-                self._has_exempt_job = True
+        busy = self._get_busy_candidates()
+        tenant = usual = self._select(busy)
+        # Redis compares only MAX_CANDIDATES more loads, which takes over a hundred slots or many weights to matter.
+        earliest_tenant = min([usual, *busy], key=lambda state: state.finish_time)
+        if is_exempt(
+            earliest_tenant,
+            usual,
+            lambda state: state.jobs[0].arrival,
+            by_time=self._by_time,
+            running=self.running,
+            has_exempt_job=self._has_exempt_job,
+        ):
+            tenant = earliest_tenant
+            self._has_exempt_job = True
         if not self._busy.pop(tenant.name, None):
             self._idle.remove((tenant.finish_time, tenant.name))
         stride = self._get_stride(tenant)
@@ -276,10 +308,10 @@ class FairQueue(Generic[Job]):
             by_load.setdefault(tenant.running / tenant.weight * (1 + skew), tenant)
         return [by_load[load] for load in sorted(by_load)]
 
-    def _select(self) -> _TenantState[Job]:
-        """Return the tenant with the lowest finish time among those that are not passed over."""
+    def _select(self, busy: list[_TenantState[Job]]) -> _TenantState[Job]:
+        """Return the tenant with the lowest finish time that is not passed over, given the *busy* candidates."""
         candidates = [self._tenants[name] for _, name in self._idle[:1]]
-        candidates += self._get_busy_candidates()[:MAX_CANDIDATES]
+        candidates += busy[:MAX_CANDIDATES]
         tenant = _select_among(candidates)
         if tenant.running and len(self._idle) > 1:
             later = self._idle[1:MAX_IDLE_CANDIDATES]
