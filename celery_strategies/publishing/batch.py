@@ -15,7 +15,7 @@ from celery.canvas import Signature
 from celery.result import AsyncResult
 
 from celery_strategies.broker.publish import Batch, push_messages
-from celery_strategies.publishing.backlog_limit import admit_all_or_none
+from celery_strategies.publishing.backlog_limit.canvases import admit_all_or_none
 from celery_strategies.upstream.app import capture_messages
 
 #: As many as Celery's default ``broker_pool_limit`` lets publish at once.

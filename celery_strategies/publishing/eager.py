@@ -19,7 +19,7 @@ from celery.app.routes import MapRoute, Router
 from celery.exceptions import QueueNotFound
 from kombu.utils.functional import maybe_list
 
-from celery_strategies.publishing.backlog_limit import count_eager_run
+from celery_strategies.publishing.backlog_limit.runs import count_eager_run
 from celery_strategies.publishing.blocks import HiddenBlocks
 from celery_strategies.publishing.errbacks import PARENT_OPTION
 from celery_strategies.publishing.options import select_custom_options

@@ -16,7 +16,7 @@ from kombu import Producer, Queue
 
 from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY
 from celery_strategies.errors import FairShareError, ImproperlyConfigured, truncate_line
-from celery_strategies.publishing.backlog_limit import BacklogLimit
+from celery_strategies.publishing.backlog_limit.counting import BacklogLimit
 from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.errbacks import (
     PARENT_OPTION,

@@ -106,18 +106,20 @@ PATCHES = {
         # The sender sees one message at a time, so it cannot refuse a whole canvas, or recognize an errback.
         # Without strategies_max_backlog, these four only call the original.
         Patch(
-            "celery.canvas:group", "apply_async", "publishing.backlog_limit:wrap_canvas_apply_async"
+            "celery.canvas:group",
+            "apply_async",
+            "publishing.backlog_limit.canvases:wrap_canvas_apply_async",
         ),
         Patch(
             "celery.canvas:_chain",
             "apply_async",
-            "publishing.backlog_limit:wrap_canvas_apply_async",
+            "publishing.backlog_limit.canvases:wrap_canvas_apply_async",
         ),
-        Patch("celery.canvas:_chord", "run", "publishing.backlog_limit:wrap_chord_run"),
+        Patch("celery.canvas:_chord", "run", "publishing.backlog_limit.canvases:wrap_chord_run"),
         Patch(
             "celery.backends.base:Backend",
             "_call_task_errbacks",
-            "publishing.backlog_limit:wrap_call_errbacks",
+            "publishing.backlog_limit.canvases:wrap_call_errbacks",
         ),
         # Also deletes the jobs that workers have moved out of Kombu's lists. All of Celery's ways to purge call it.
         Patch(

@@ -17,7 +17,7 @@ from celery.worker import WorkController
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.consumer.features import get_features, get_queue_ranks
 from celery_strategies.errors import ImproperlyConfigured, describe_missing_extra, invalid_setting
-from celery_strategies.publishing.backlog_limit import add_runs_to_stock_worker
+from celery_strategies.publishing.backlog_limit.runs import add_runs_to_stock_worker
 from celery_strategies.publishing.parents import add_scopes_to_stock_worker
 from celery_strategies.publishing.tenant import get_header_specs
 from celery_strategies.settings import POOLS, Settings, load_settings

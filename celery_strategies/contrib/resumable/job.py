@@ -51,7 +51,7 @@ from celery_strategies.errors import (
     JobInterrupted,
     JobYielded,
 )
-from celery_strategies.publishing.backlog_limit import get_run
+from celery_strategies.publishing.backlog_limit.runs import get_run
 from celery_strategies.strategies import get_deciding_fact
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.execution import coroutines

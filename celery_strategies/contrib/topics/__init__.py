@@ -16,7 +16,7 @@ from celery.result import AsyncResult
 
 from celery_strategies.contrib.topics.store import Subscription, SubscriptionStore
 from celery_strategies.errors import invalid_setting
-from celery_strategies.publishing.backlog_limit import admit_all_or_none
+from celery_strategies.publishing.backlog_limit.canvases import admit_all_or_none
 from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.tenant import call_resolver, mark_unresolved
 from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict

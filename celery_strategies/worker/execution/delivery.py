@@ -48,7 +48,7 @@ from celery_strategies.consumer.outcomes import (
     Requeued,
 )
 from celery_strategies.errors import truncate_line
-from celery_strategies.publishing.backlog_limit import begin_run, end_run
+from celery_strategies.publishing.backlog_limit.runs import begin_run, end_run
 from celery_strategies.publishing.parents import RunningJob
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.execution.backoff import Backoff, get_max_backoff

@@ -40,7 +40,7 @@ from celery_strategies.broker.refusals import (
 )
 from celery_strategies.consumer.ipc.shared import ERROR_LOG_INTERVAL
 from celery_strategies.errors import MAX_QUOTED_LENGTH, truncate_line
-from celery_strategies.publishing.backlog_limit import FAN_OUT_JOBS
+from celery_strategies.publishing.backlog_limit.runs import FAN_OUT_JOBS
 from celery_strategies.upstream.worker import wrap_clients
 from celery_strategies.utils import format_count
 from celery_strategies.worker.execution import coroutines

@@ -17,7 +17,7 @@ from celery_strategies import (
     unique,
 )
 from celery_strategies.admin.diagnosis.doctor import run_checks
-from celery_strategies.publishing import backlog_limit
+from celery_strategies.publishing.backlog_limit import counting
 from tests.publishing.backlog_limit.project import AS_RETRY, FEEDS
 from tests.support.waiting import wait_until
 
@@ -180,9 +180,7 @@ def test_a_member_of_a_chord_can_add_more_members(app, make_worker, log, member)
 def test_the_calls_of_an_ordinary_job_cost_no_count(app, make_worker, log, monkeypatch):
     app.tasks["publish"].delay("acme", 50)
     counts = []
-    monkeypatch.setattr(
-        backlog_limit, "run_script", lambda *arguments, **_: counts.append(arguments)
-    )
+    monkeypatch.setattr(counting, "run_script", lambda *arguments, **_: counts.append(arguments))
     make_worker().drain()
     assert log.read() == ["published 50"]
     assert counts == []

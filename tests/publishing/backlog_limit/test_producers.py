@@ -26,7 +26,7 @@ from celery_strategies import (
 )
 from celery_strategies.broker.constants import LAYOUT_VERSION
 from celery_strategies.contrib.topics import EventBus
-from celery_strategies.publishing import backlog_limit
+from celery_strategies.publishing.backlog_limit import runs
 from tests.support.waiting import wait_until
 
 
@@ -426,7 +426,7 @@ def test_the_limit_does_not_apply_to_a_broker_in_memory(app, fill, caplog):
 
 
 def test_the_memory_of_a_producer_does_not_grow_with_its_tenants(app, row, redis, monkeypatch):
-    monkeypatch.setattr(backlog_limit, "MAX_REMEMBERED", 20)
+    monkeypatch.setattr(runs, "MAX_REMEMBERED", 20)
     app.conf.strategies_max_backlog = 5000
 
     def publish_for(numbers):

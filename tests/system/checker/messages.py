@@ -10,7 +10,7 @@ from celery.canvas import Signature
 from kombu.serialization import register
 
 from celery_strategies import BacklogFullError
-from celery_strategies.publishing.backlog_limit import accept_all
+from celery_strategies.publishing.backlog_limit.canvases import accept_all
 from tests.support import signing
 from tests.system.checker.configuration import TIME_LIMIT, WEIGHTS, Configuration
 from tests.system.checker.events import Job, Journal
