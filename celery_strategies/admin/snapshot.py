@@ -350,23 +350,23 @@ class Queue:
     @cached_property
     def fair_shares(self) -> dict[str | None, float]:
         """How many of the running jobs each tenant would have under weighted max-min fairness."""
-        demands = []
+        candidates = []
         for tenant in self.tenants.values():
-            demand = max(0, tenant.running + min(tenant.waiting, tenant.limit.room))
-            if demand:
-                demands.append((demand, tenant))
+            usable = max(0, tenant.running + min(tenant.waiting, tenant.limit.room))
+            if usable:
+                candidates.append((usable, tenant))
         slots_left = float(self.counts.running)
-        weight_left = sum(tenant.weight for _, tenant in demands)
+        weight_left = sum(tenant.weight for _, tenant in candidates)
         weight_left += sum(
             subqueue.unlisted / subqueue.length
             for subqueue in self.subqueues
             if not subqueue.is_blocked
         )
         shares = {}
-        # Smallest demand per weight first, so that an unused share passes to the remaining tenants.
-        for demand, tenant in sorted(demands, key=lambda item: item[0] / item[1].weight):
+        # The fewest usable slots for the weight first, so that an unused share passes to the other tenants.
+        for usable, tenant in sorted(candidates, key=lambda item: item[0] / item[1].weight):
             entitlement = slots_left * tenant.weight / max(tenant.weight, weight_left)
-            shares[tenant.name] = min(demand, entitlement)
+            shares[tenant.name] = min(usable, entitlement)
             slots_left -= shares[tenant.name]
             weight_left -= tenant.weight
         return shares

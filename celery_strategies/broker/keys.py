@@ -30,7 +30,7 @@ TEMPLATES = {
     "outbox": "outbox",
     "failed_ids": "failed_ids",
     "revoked": "revoked",
-    "revoke_horizons": "revoke_horizons",
+    "partial_revokes": "partial_revokes",
     "paused_tasks": "paused_tasks",
     "tenant_overrides": "tenant_overrides",
     "plans": "plans",
@@ -117,7 +117,7 @@ class Keys:
         self.messages = self._build("messages")
         self.outbox = self._build("outbox")
         self.revoked = self._build("revoked")
-        self.revoke_horizons = self._build("revoke_horizons")
+        self.partial_revokes = self._build("partial_revokes")
         self.overrides = self._build("overrides")
         self.plans = self._build("plans")
         self.retention = self._build("retention")

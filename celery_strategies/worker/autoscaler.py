@@ -34,6 +34,6 @@ class BacklogAutoscaler(Autoscaler):
     def qty(self) -> int:
         """The number of slots for which there is work, or the current number while Redis is unreachable."""
         try:
-            return min(self.pool.get_demand(), self.pool.table.capacity)
+            return min(self.pool.count_wanted_slots(), self.pool.table.capacity)
         except REDIS_ERRORS:  # In a green worker, Celery exits on any error of the autoscaler.
             return self.pool.num_processes

@@ -37,8 +37,8 @@ def is_revoked(store: Store, job: Job, revoked_at: float) -> bool:
     ):
         return first_sent_at < revoked_at
     sent_at = properties.get(SENT_AT_PROPERTY)
-    horizon = queries.get_revoke_horizon(store, job.queue)
-    return is_number(sent_at) and sent_at < revoked_at <= horizon
+    last_partial = queries.get_last_partial_revoke(store, job.queue)
+    return is_number(sent_at) and sent_at < revoked_at <= last_partial
 
 
 def is_remembered(store: Store, task_id: str) -> bool:

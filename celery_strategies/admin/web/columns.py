@@ -41,7 +41,7 @@ DEFINITIONS = {
     "consumers": "Live workers with -P strategies that consume the queue, apart from standby and stopping ones.",
     "release": "The version of celery-strategies that the worker runs.",
     "heartbeat": "The time since the worker last renewed its lease.",
-    "fair share": "How many of the queue's running jobs the tenant's weight and demand entitle it to.",
+    "fair share": "How many of the queue's running jobs the tenant's weight entitles it to, as far as it has jobs.",
     "weight": "A tenant with weight 3 gets three times the share of a tenant with weight 1.",
     "slot time": "For how long the tenant's jobs have occupied slots. Two slots for an hour are 2 h.",
     "mean slots": "How many slots the tenant has held on average in the range.",

@@ -18,7 +18,7 @@ from celery_strategies.broker.store import Store
 from celery_strategies.settings import LimitRule
 from celery_strategies.utils import batched
 
-#: For how many seconds the unused part of a rate counts as demand for more slots.
+#: For how many seconds the unused part of a rate counts as a need for more slots.
 UNUSED_RATE_WINDOW = 10
 #: How many limits one script call reads.
 LIMITS_PER_READ = 100

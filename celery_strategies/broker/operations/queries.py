@@ -44,8 +44,9 @@ SUBQUEUE_LISTS: dict[ListKind, tuple[str, str]] = {
 #: Of a queue with more subqueues than this, a snapshot reads a sample of about ``SAMPLE_SIZE`` tenants.
 MAX_SUBQUEUES = 3000
 SAMPLE_SIZE = 1000
-#: The fields that ``note_if_large`` in ``_classifier.lua`` writes.
-LARGE_FIELDS = [
+#: The fields of a queue's state hash that name the tenants with the largest backlogs, so that no sample misses a flood.
+#: ``note_if_large`` in ``_classifier.lua`` writes them: 16 for each power of two that a backlog can pass.
+LARGEST_TENANT_FIELDS = [
     f"large:{level}:{n:x}" for level in range(constants.MIN_LARGE_LEVEL, 25) for n in range(16)
 ]
 
@@ -270,9 +271,9 @@ def get_revoke_times(store: Store, task_ids: Sequence[str]) -> dict[str, float]:
     return {task_id: float(score) for task_id, score in zip(task_ids, scores, strict=True) if score}
 
 
-def get_revoke_horizon(store: Store, queue: str) -> float:
-    """Return the Unix time after which each revoke has searched all of a queue."""
-    return float(store.connection.execute("ZSCORE", store.keys.revoke_horizons, queue) or "inf")
+def get_last_partial_revoke(store: Store, queue: str) -> float:
+    """Return the Unix time of the last revoke that could not search all of a queue. Each later one has."""
+    return float(store.connection.execute("ZSCORE", store.keys.partial_revokes, queue) or "inf")
 
 
 def get_queue_options(store: Store) -> dict[str, QueueOptions]:
@@ -455,7 +456,7 @@ def sample_subqueues(
     indexes = [("ZCARD", store.keys.subqueues(queue, priority)) for priority in ALL_PRIORITIES]
     if sum(execute_batched(store, indexes)) <= MAX_SUBQUEUES:
         return get_subqueues(store, queue)
-    state = _read_state(store, queue, ["size", *LARGE_FIELDS])
+    state = _read_state(store, queue, ["size", *LARGEST_TENANT_FIELDS])
     total = int(state.pop("size", 0))
     named = {*named, *state.values()}
     sample, counts = sample_tenants(store, queue, size, extra=len(named))

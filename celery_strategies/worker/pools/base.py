@@ -238,7 +238,7 @@ class SlotPool(BasePool, Generic[Handle]):
         """
         SharedClock(self.table.worker).merge(vars(self.app)["clock"])
 
-    def get_demand(self) -> int:
+    def count_wanted_slots(self) -> int:
         """Return this worker's running jobs plus its queues' backlog, plus one if ended jobs are unreported."""
         store = self.context.store
         queues = list(self.context.queues)

@@ -168,9 +168,9 @@ def test_a_worker_that_has_scaled_down_to_no_slots_is_dormant_until_a_job_waits(
     wait(idle, 5)
     assert is_dormant(idle)
     idle.calls.clear()
-    assert (SlotPool.get_demand(pool), idle.calls) == (0, [])
+    assert (SlotPool.count_wanted_slots(pool), idle.calls) == (0, [])
     send("a b")
-    assert SlotPool.get_demand(pool) == 2
+    assert SlotPool.count_wanted_slots(pool) == 2
 
 
 def test_a_closed_connection_brings_the_next_heartbeat_forward(redis, start, wait):

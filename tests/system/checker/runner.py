@@ -36,7 +36,7 @@ PERMANENT_KEYS = (
 #: The keys that may expire later than ``MAX_TTL``: statistics, and records whose number does not follow the traffic.
 LASTING_KEYS = (
     r"unacked_mutex|"  # Kombu's lock stays for five minutes if the reply to its SET is lost.
-    r"strategies:(revision|clock|revoke_horizons|usage_queues|"
+    r"strategies:(revision|clock|partial_revokes|usage_queues|"
     r"(usage_update_number|requeued):.*|"
     r"limit:(queue:\w+|task:[^[]+)|"
     r"\{\w+\}:(stats|usage.*|run_times))"

@@ -75,7 +75,7 @@ class Change:
     """A factor that has clearly moved."""
 
     factor: Factor
-    #: By how many times the change has raised the demand for each slot. It is 2 if half of the slots are gone.
+    #: By how many times the change has raised the work for each slot. It is 2 if half of the slots are gone.
     ratio: float
     #: A sentence or two with both figures.
     message: str

@@ -4,13 +4,13 @@
 -- revoke.lua cancels the jobs that it finds. It cannot find a message deep in a long list, one that a stock worker
 -- holds, or a step of a workflow that is not published yet. Two sorted sets are for those:
 --   revoked          each task id, by the time of its last revoke (Unix seconds on the caller's clock)
---   revoke_horizons  each queue that revokes search, by the time of the last one that could not search all of it
+--   partial_revokes  each queue that revokes search, by the time of the last one that could not search all of it
 -- Times of different machines are compared only for a message that the revoke may have missed.
 local revokes = {}
 
 -- Return whether the revoke of some time has not searched all of a queue.
 local function may_have_missed(queue, revoked_at)
-  return revoked_at <= (tonumber(call('ZSCORE', keys.revoke_horizons, queue)) or math.huge)
+  return revoked_at <= (tonumber(call('ZSCORE', keys.partial_revokes, queue)) or math.huge)
 end
 
 -- Return whether a task id was revoked after a time, by a revoke that may have missed its message in a queue.

@@ -18,10 +18,10 @@ local RATE_TOLERANCE_MS = 100
 local MAX_DEBT_MS = 3650 * clock.DAY_MS
 -- For how long a keyed limit's hash outlasts its rate or pause, so that a key in steady use keeps its total cost.
 local IDLE_GRACE_MS = 30000
--- For how long a free permit is kept. See keep_permit().
-local KEEP_MS = 10000
--- For how long no permit is kept after one was kept in vain.
-local KEEP_AGAIN_MS = 120000
+-- For how long a free permit is kept for one queue. See keep_permit().
+local KEEP_PERMIT_MS = 10000
+-- If a queue doesn't take the permit that was kept for it, keep none for this long.
+local KEEP_PERMIT_COOLDOWN_MS = 120000
 -- For how long a free slot may take to fetch. See hand_over().
 local HAND_OVER_MS = 100
 -- Those that review_expiry() needs come first.
@@ -82,7 +82,7 @@ function limits.get_state(limit_id, options)
   local backoff_until = tonumber(stored.backoff_until) or 0
   next_start = math.max(next_start, backoff_until > 0 and backoff_until + interval_ms * (burst - 1) or 0)
   local resumes_at = math.max(paused_until, tonumber(stored.held_until) or 0, backoff_until)
-  local kept_ms = (tonumber(stored.kept_until) or now + KEEP_MS) - now -- It is stored once the permit is free.
+  local kept_ms = (tonumber(stored.kept_until) or now + KEEP_PERMIT_MS) - now -- It is stored once the permit is free.
   local available_at = math.max(next_start - interval_ms * (burst - 1), resumes_at)
   local excess = concurrency and running.count(limit_id) - concurrency
   local saturated = excess and excess >= 0
@@ -107,7 +107,7 @@ function limits.get_state(limit_id, options)
     concurrency = concurrency,
     percent = rule.percent,
     is_last_permit = excess == -1,
-    kept_for = kept_ms > 0 and kept_ms <= KEEP_MS and stored.kept_for,
+    kept_for = kept_ms > 0 and kept_ms <= KEEP_PERMIT_MS and stored.kept_for,
     kept_until = now + kept_ms,
   }
 end
@@ -241,7 +241,7 @@ end
 function limits.keep_permit(limit_id, queue, exhausted)
   local key = keys.limit(limit_id)
   local state = limits.get_state(limit_id)
-  local was_in_vain = math.abs(clock.now_ms - (call('HGET', key, 'kept_until') or 0)) < KEEP_AGAIN_MS
+  local was_in_vain = math.abs(clock.now_ms - (call('HGET', key, 'kept_until') or 0)) < KEEP_PERMIT_COOLDOWN_MS
   if exhausted ~= limit_id then
     call('HSET', key, 'head_start', 0)
     call('HDEL', key, 'kept_for')

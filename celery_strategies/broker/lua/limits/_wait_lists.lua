@@ -6,8 +6,8 @@
 -- A tenant that waits in several queues has a position in each. Every new one follows the tenant's latest, so together
 -- they come up as often as a single one would.
 --
--- An unblocked waiter still needs a slot, and the limit does not stand idle until it has one. A waiter therefore *lags*
--- if the virtual time has passed its position. It then does not wait for its tenant's turn.
+-- An unblocked waiter still needs a slot, and the limit does not stand idle until it has one. A waiter is therefore
+-- *lagging* if the virtual time has passed its position. It then does not wait for its tenant's turn.
 local fair_share = require('fair_share')
 local loads = require('loads')
 local queues = require('queues')

@@ -84,9 +84,9 @@ end
 
 -- Search the lists of the caller's queues, and note which of them this revoke has searched in full.
 local function search_queues()
-  for _, queue in ipairs(call('ZRANGE', keys.revoke_horizons, 0, -1)) do
+  for _, queue in ipairs(call('ZRANGE', keys.partial_revokes, 0, -1)) do
     if not priorities_by_queue[queue] then
-      call('ZREM', keys.revoke_horizons, queue)
+      call('ZREM', keys.partial_revokes, queue)
     end
   end
   local last_revoked_at = call('ZREVRANGE', keys.revoked, 0, 0, 'WITHSCORES')[2] or 0
@@ -95,12 +95,12 @@ local function search_queues()
     for priority in priorities:gmatch('%d') do
       is_complete = search_list(queue, priority) and is_complete
     end
-    call('ZADD', keys.revoke_horizons, 'NX', last_revoked_at, queue)
+    call('ZADD', keys.partial_revokes, 'NX', last_revoked_at, queue)
     if not is_complete then
-      call('ZADD', keys.revoke_horizons, 'GT', revoked_at, queue)
+      call('ZADD', keys.partial_revokes, 'GT', revoked_at, queue)
     end
   end
-  call('PEXPIRE', keys.revoke_horizons, 1000 * constants.REVOKE_TTL)
+  call('PEXPIRE', keys.partial_revokes, 1000 * constants.REVOKE_TTL)
 end
 
 search_queues()
