@@ -101,6 +101,8 @@ nav:
       - Limitations: limitations.md
       - Performance: performance.md
       - Architecture: architecture.md
+      - Sharing by time: sharing-by-time.md
+      - Redis keys: redis-keys.md
       - Decisions: decisions.md
       - Origins: origins.md
       - Releasing: releasing.md

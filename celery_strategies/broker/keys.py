@@ -1,4 +1,4 @@
-"""The names of the Redis keys, for Python and for the scripts. ``docs/architecture.md`` describes their contents."""
+"""The names of the Redis keys, for Python and for the scripts. ``docs/redis-keys.md`` describes their contents."""
 
 from __future__ import annotations
 

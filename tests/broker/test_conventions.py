@@ -97,19 +97,14 @@ def test_only_the_broker_and_the_features_send_redis_commands():
     )
     sources = (ROOT / "celery_strategies").rglob("*.py")
     senders = (path for path in sources if command.search(path.read_text()))
-    packages = {path.relative_to(ROOT).parts[1] for path in senders}
-    assert packages == {
-        "broker",
-        "cluster",
-        "resumable",
-        "stats",
-        "testing",
-        "deduplication",
-    }  # testing has a server.
+    folders = (path.relative_to(ROOT).parts[1:] for path in senders)
+    packages = {parts[1] if parts[0] == "contrib" else parts[0] for parts in folders}
+    # testing has a server.
+    assert packages == {"broker", "cluster", "deduplication", "resumable", "stats", "testing"}
 
 
-def test_the_architecture_page_describes_every_key():
-    page = (ROOT / "docs" / "architecture.md").read_text()
+def test_the_documentation_describes_every_key():
+    page = (ROOT / "docs" / "redis-keys.md").read_text()
     names = [
         re.match(r"(?:\{<queue>\}:)?(\w+)", template)[1]
         for template in (*scripts.get_templates().values(), topics_store.KEY)

@@ -77,7 +77,10 @@ def test_every_outcome_is_listed():
     assert listed == {outcome.__name__ for outcome in Outcome.__subclasses__()}
 
 
-@pytest.mark.parametrize("page", ["docs/architecture.md", "CONTRIBUTING.md"])
+@pytest.mark.parametrize(
+    "page",
+    ["docs/architecture.md", "docs/sharing-by-time.md", "docs/redis-keys.md", "CONTRIBUTING.md"],
+)
 def test_every_file_exists_and_has_the_names_that_are_said_to_be_in_it(page):
     text = (ROOT / page).read_text()
     files = [
