@@ -24,9 +24,15 @@ def celery_backend(start_redis) -> Iterator[RedisTestBackend]:
 
 
 @pytest.fixture
-def celery_setup_app(app, celery_setup_config):
+def settings() -> dict[str, object]:
+    """The settings of the producer and the workers. Tests override this fixture."""
+    return {}
+
+
+@pytest.fixture
+def celery_setup_app(app, celery_setup_config, settings):
     """The test project's app, connected to the setup's broker and backend."""
-    app.conf.update(celery_setup_config)
+    app.conf.update({**celery_setup_config, **settings})
     return app
 
 
@@ -39,8 +45,12 @@ def worker_options() -> dict[str, object]:
 @pytest.fixture
 def create_worker_node(celery_setup_app, start_worker, worker_options):
     """Start a worker of the test project, and wrap it in a pytest-celery node."""
-    start = partial(start_worker, "alerts,reports,emails,jobs,celery", **worker_options)
-    return lambda: CeleryTestWorker(WorkerContainer(start), celery_setup_app)
+
+    def create(**options: object) -> CeleryTestWorker:
+        options = {"queues": "alerts,reports,emails,jobs,celery", **worker_options, **options}
+        return CeleryTestWorker(WorkerContainer(partial(start_worker, **options)), celery_setup_app)
+
+    return create
 
 
 @pytest.fixture
