@@ -6,12 +6,14 @@ near-empty-15    the same with 15 queues
 large-fleet      the same with 50 workers of 2 slots, one system after the other
 saturated        a worker of 4 slots empties a backlog, and is the bottleneck
 saturated-1      the same from one queue
+short-jobs       like saturated, with jobs that sleep for 5 ms
+short-jobs-16    the same with 16 slots
 production       like saturated, with stored results, task events, late acks and INFO logging
 
 Celery's workers have five queues unless noted, and the other libraries have one.
 Each system has its own Redis, workers and producer. After a warm-up they take turns, and figures and ratios are
 medians over the rounds. The run fails unless every job runs exactly once.
-Everything takes about a quarter of an hour.
+Everything takes about twenty minutes.
 """
 
 from __future__ import annotations
@@ -65,6 +67,8 @@ SCENARIOS = {
         queues=5,
     ),
     "saturated-1": Scenario(1, 4, MAIN_SYSTEMS, jobs=300, rounds=15),
+    "short-jobs": Scenario(1, 4, MAIN_SYSTEMS, jobs=400, rounds=15, queues=5, job_ms=5),
+    "short-jobs-16": Scenario(1, 16, MAIN_SYSTEMS, jobs=1000, rounds=15, queues=5, job_ms=5),
     "production": Scenario(1, 4, MAIN_SYSTEMS, jobs=200, rounds=15, production=True, queues=5),
 }
 NAMES = tuple(SCENARIOS)
@@ -73,6 +77,9 @@ IDLE_SECONDS = 20
 #: The figures that docs/performance.md shows.
 PAGE_FIGURES = {
     "near-empty": ("redis_us", "commands", "wire_bytes", "connections", "worker_us", "p50_ms"),
+    "large-fleet": ("redis_us", "commands", "connections", "p50_ms"),
+    "short-jobs": ("redis_us", "jobs_per_second"),
+    "short-jobs-16": ("redis_us", "jobs_per_second"),
     "saturated": ("redis_us", "wire_bytes", "jobs_per_second", "worker_mb"),
     "production": ("redis_us", "wire_bytes", "connections", "jobs_per_second"),
 }
