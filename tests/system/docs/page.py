@@ -252,3 +252,8 @@ class PageRunner:
             with suppress(ProcessLookupError):  # It has failed to start.
                 os.killpg(process.pid, signal.SIGKILL)
             wait_for_exit(process)
+
+
+def get_anchor(heading: str) -> str:
+    """Return the anchor that GitHub and the site give to a heading."""
+    return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")

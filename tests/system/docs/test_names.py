@@ -17,7 +17,7 @@ from celery_strategies.admin.cli.jobs import jobs
 from celery_strategies.settings.validators import VALIDATORS
 from celery_strategies.upstream.patches import add_worker_options
 from tests.support.worker import ROOT
-from tests.system.docs.page import BLOCK, CLONE, PAGES, extract_code
+from tests.system.docs.page import BLOCK, CLONE, PAGES, extract_code, get_anchor
 
 FIXTURES = ("strategies_app", "strategies_worker")
 
@@ -30,9 +30,7 @@ def get_anchors(page: Path) -> set[str]:
     """Return the anchors of a page's headings, as GitHub and mkdocstrings generate them."""
     objects = set(re.findall(r"^::: (.*)$", page.read_text(), re.MULTILINE))
     headings = re.findall(r"^#+ (.*)$", BLOCK.sub("", page.read_text()), re.MULTILINE)
-    return objects | {
-        re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings
-    }
+    return objects | set(map(get_anchor, headings))
 
 
 def resolve_command(words: list[str]) -> tuple[click.Command, list[str]]:

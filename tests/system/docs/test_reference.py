@@ -16,9 +16,13 @@ import pytest
 
 import celery_strategies
 from celery_strategies import admin, testing
+from celery_strategies.admin.cli import COMMANDS
+from celery_strategies.admin.cli.jobs import jobs
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.settings import Settings, load_settings
 from celery_strategies.settings.validators import VALIDATORS
+from celery_strategies.upstream.patches import WORKER_OPTIONS
+from tests.system.docs.page import get_anchor
 from tests.system.docs.reference import REFERENCE, RENDERERS, render_page
 
 
@@ -110,3 +114,39 @@ def test_the_json_output_has_exactly_the_documented_keys(app, make_worker, send,
     for title, table in split_sections((REFERENCE / "json.md").read_text(), r"## (\w+)").items():
         first_column = " ".join(re.findall(r"(?m)^\|(.+?)\|", table))
         assert set(re.findall(r"`(\w+)`", first_column)) == set(samples[title]), title
+
+
+def get_stability_rows(level: str) -> list[list[str]]:
+    """Return the rows of a level's table on the page "What is stable", each as its feature and its names."""
+    section = split_sections((REFERENCE / "stability.md").read_text(), r"(?m)^## (\w+)")[level]
+    return [row.split("|")[1:3] for row in re.findall(r"(?m)^\| .*", section)[1:]]
+
+
+def test_every_public_name_is_either_stable_or_provisional() -> None:
+    listed = [
+        name
+        for level in ("Stable", "Provisional")
+        for _, names in get_stability_rows(level)
+        for name in re.findall(r"`(.+?)`", names)
+    ]
+    public = {
+        *celery_strategies.__all__,
+        *(f"strategies_{name}" for name in VALIDATORS),
+        *(f"--{name}" for name in WORKER_OPTIONS),
+        *(f"jobs {name}" for name in jobs.commands),
+        *COMMANDS,
+    } - {"__version__", "jobs"}
+    assert {name: listed.count(name) for name in public if listed.count(name) != 1} == {}
+
+
+def test_the_guide_of_each_provisional_feature_says_so() -> None:
+    features = " ".join(feature for feature, _ in get_stability_rows("Provisional"))
+    links = re.findall(r"\]\((.+?)\)", features)
+    assert len(links) > 10
+    for link in links:
+        path, _, anchor = link.partition("#")
+        text = (REFERENCE / path).read_text()
+        if anchor:
+            sections = split_sections(text, r"(?m)^## (.+)")
+            [text] = [sections[title] for title in sections if get_anchor(title) == anchor]
+        assert "stability.md#provisional" in text, link
