@@ -8,17 +8,11 @@ from functools import partial, wraps
 import pytest
 from celery import Celery, Task
 
-from celery_strategies import (
-    ImproperlyConfigured,
-    checks,
-    debounce,
-    limit,
-    limits_concurrency,
-    unique,
-)
+from celery_strategies import ImproperlyConfigured, debounce, limit, limits_concurrency, unique
 from celery_strategies.publishing import declarations
 from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE
 from celery_strategies.settings import Settings
+from celery_strategies.worker import checks
 from celery_strategies.worker.boot import validate_tasks
 
 

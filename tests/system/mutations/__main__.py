@@ -24,12 +24,11 @@ from tests.system.mutations.catalog import (
 CHECKER_SEEDS = 3
 #: More than CI runs. Each kind of simulation tries the first seeds, which find most faults, before any tries the rest.
 MODEL_SEEDS = ("0:8", "8:32", "32:100", "100:200", "200:400")
-MODEL_TEST = (
-    "pytest tests/broker/test_model.py -x --tb=short -p no:celery -p no:docker_tools -p no:randomly"
-)
-LIFECYCLE_TEST = MODEL_TEST.replace("broker/test_model.py", "lifecycle/test_lifecycle.py")
-COMPARISON_TEST = MODEL_TEST.replace("broker/test_model.py", "compatibility/test_generated.py")
-TURN_TEST = MODEL_TEST.replace("test_model.py", "test_idle_capacity.py -k catch_up")
+PYTEST = "pytest -x --tb=short -p no:celery -p no:docker_tools -p no:randomly"
+MODEL_TEST = f"{PYTEST} tests/broker/test_model.py"
+LIFECYCLE_TEST = f"{PYTEST} tests/system/lifecycle/test_lifecycle.py"
+COMPARISON_TEST = f"{PYTEST} tests/system/compatibility/test_generated.py"
+TURN_TEST = f"{PYTEST} tests/broker/test_idle_capacity.py -k catch_up"
 DEFAULTS = {"LIFECYCLE_SEQUENCES": "700", "LIFECYCLE_NO_SHRINK": "1"}
 #: Only a failed assertion or a violated guarantee counts. A syntax error or a timeout does not.
 FINDING = re.compile(

@@ -21,7 +21,6 @@ from celery_strategies import (
     Client,
     ImproperlyConfigured,
     StrategyConsumerMixin,
-    checks,
     debounce,
     publish,
     setup,
@@ -31,6 +30,7 @@ from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.constants import LAYOUT_VERSION
 from celery_strategies.broker.probe import probe_server
 from celery_strategies.settings import Settings
+from celery_strategies.worker import checks
 from tests.broker import conftest as broker_fixtures
 from tests.broker.fleet import KEYS
 from tests.support.waiting import wait_until
