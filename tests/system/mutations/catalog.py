@@ -217,7 +217,7 @@ MUTATIONS = {
     "wait-list-ignores-weight": Mutation(
         "broker/lua/limits/_wait_lists.lua",
         "fair_share.get_stride(queue, priority, tenant, is_rate)",
-        "fair_share.DEFAULT_STRIDE",
+        "turns.DEFAULT_STRIDE",
     ),
     "position-is-never-deleted": Mutation(
         "broker/lua/subqueues/_subqueues.lua",

@@ -57,31 +57,6 @@ function by_time.get_first_finish_time(state, count)
   return turns.get_first_finish_time(state, start, by_time.compute_stride(state, run_time_ms)), is_quiet
 end
 
--- Return a quiet tenant's finish time, moved behind any similar tenant that has arrived earlier and still waits.
--- The credit grows with the queue's mean run time. So without this, bolt could overtake acme merely because a long job
--- has ended between their arrivals.
--- Tenants are similar if they have the same weight, and their mean run times lie between the same powers of two, as 5
--- and 7 ms do. For each such class, the hash `run_times` has the last finish time that one of its tenants was given.
--- When sharing by jobs, only the weight counts.
-function by_time.keep_arrival_order(state, finish_time)
-  local mean = state.share_by_time and run_times.get(state).tenant_mean
-  local exponent = ''
-  if mean then
-    exponent = select(2, math.frexp(mean))
-  end
-  local field = table.concat({ ids.ALL_TENANTS, state.priority, state.weight, exponent }, ' ')
-  local last = tonumber(call('HGET', keys.run_times(state.queue), field)) or 0
-  if last >= finish_time then
-    local index = keys.subqueues(state.queue, state.priority)
-    local ahead = call('ZREVRANGEBYSCORE', index, last, finish_time, 'WITHSCORES', 'LIMIT', '0', '1')[2]
-    if ahead then
-      finish_time = ahead + 1
-    end
-  end
-  run_times.save(state.queue, field, finish_time)
-  return finish_time
-end
-
 -- Store `finish_time` as a tenant's last turn. This sets `previous_turn` of the `turn` to the one before, if there is
 -- one. The reservation must keep that value, so that refund() can restore it.
 function by_time.record_turn(turn, finish_time)

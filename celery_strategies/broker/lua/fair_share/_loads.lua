@@ -12,9 +12,9 @@
 -- export, though. It must therefore have arrived before the job that it displaces, so that stock Celery would run it
 -- first too.
 --
--- A job that waits for a task's limit is *lagging* if later waiters have had that limit before it. When the limit has
--- room again, the job starts *out of turn*. Otherwise a tenant that fills its share with other jobs would never get the
--- limit. _wait_lists.lua tells which jobs are lagging.
+-- A job that waits for a task's limit is *lagging* if waiters behind it have had that limit, while its tenant holds
+-- none of it. When the limit has room again, the job starts *out of turn*. Otherwise a tenant that fills its share with
+-- other jobs would never get the limit. _wait_lists.lua tells which jobs are lagging.
 local reservations = require('reservations')
 local running = require('running')
 local tenants = require('tenants')

@@ -15,6 +15,9 @@
 -- A tenant that arrives now gets a finish time of one stride after the virtual time, which is 2.5 at weight 1. So it
 -- waits for one round of turns, however long the backlogs are. Redis stores these times as large integers: see
 -- TURN_UNITS in constants.py.
+--
+-- This module computes the times. _tenants.lua reads a tenant's weight, and keeps the tenants sorted by finish time.
+-- loads.peek() takes the first of them, unless the next rule passes that tenant over.
 local tenants = require('tenants')
 
 local TIE_RANGE = constants.TIE_RANGE
