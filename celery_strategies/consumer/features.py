@@ -1,6 +1,6 @@
 """The base class of the features, and the list of them. This is not a public API.
 
-A feature is a folder of ``contrib`` with its own Python, Lua and keys. The core knows only :class:`Feature`, and calls
+A feature is a folder of ``contrib``, with any Lua and keys of its own. The core knows only :class:`Feature`, and calls
 its hooks. ``broker/lua/jobs/_hooks.lua`` does the same for the scripts, which ``broker/scripts.py`` finds by their
 folders.
 """

@@ -1,4 +1,4 @@
-"""The optional features. Each is a folder with its own Python, Lua and keys, and the core imports none of them.
+"""The optional features. Each is a folder, with any Lua and keys of its own, and the core imports none of them.
 
 * ``deduplication``: unique and debounced jobs
 * ``resumable``: checkpoints, at which a long job can yield its slot

@@ -1,4 +1,7 @@
-"""Values that Python and the Lua scripts exchange, each with its one encoder and parser."""
+"""Values that Python and the Lua scripts exchange, each with its one encoder and parser.
+
+Start with ``reservations.py``, which has what a fetch returns.
+"""
 
 from celery_strategies.broker.models.cancellations import (
     CancelEffect,

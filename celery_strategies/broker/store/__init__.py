@@ -1,4 +1,7 @@
-"""The operations of workers on Redis: one typed method for each script in ``lua/``."""
+"""The operations of workers on Redis: one typed method for each script in ``lua/``.
+
+Start with ``reservations.py``, which has the fetch. ``base.py`` runs the scripts.
+"""
 
 from celery_strategies.broker.store.queues import QueueOperations
 from celery_strategies.broker.store.reservations import ReservationOperations

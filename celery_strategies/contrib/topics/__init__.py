@@ -1,7 +1,7 @@
 """The event bus: subscribing handlers to topics, and publishing events.
 
 Subscriptions are stored in Redis, so a publisher does not need to import the handlers. It reads
-the subscriptions and sends an ordinary task to each handler that matches the topic.
+the subscriptions and sends an ordinary task to each handler that matches the topic. Start with ``EventBus`` below.
 """
 
 from __future__ import annotations
