@@ -27,6 +27,7 @@ BENCHMARKS = (
     "fairness",
     "flood",
     "idle",
+    "instructions",
     "memory",
     "scale",
     "small_plan",
