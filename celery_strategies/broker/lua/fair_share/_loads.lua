@@ -5,26 +5,17 @@
 -- two running jobs waits for a tenant with one. A tenant with weight 3 waits for an idle tenant with weight 1 once it
 -- has three running jobs.
 --
--- Two kinds of job start although their tenant is passed over.
+-- When sharing by time, one running job of the queue may be *exempt* from this rule. It starts because its tenant has
+-- the earliest turn. So a tenant that runs an export can still start its short jobs, one at a time. The exempt job
+-- could be a second export, though. It must therefore have arrived before the job that it displaces, so that stock
+-- Celery would run it first too.
 --
--- When sharing by time, one running job of the queue may be *exempt*. It starts because its tenant has the earliest
--- turn. So a tenant that runs an export can still start its short jobs, one at a time. The exempt job could be a second
--- export, though. It must therefore have arrived before the job that it displaces, so that stock Celery would run it
--- first too.
---
--- A job that waits for a task's limit is *lagging* if waiters behind it have had that limit, while its tenant holds
--- none of it. When the limit has room again, the job starts *out of turn*. Otherwise a tenant that fills its share with
--- other jobs would never get the limit. _wait_lists.lua tells which jobs are lagging.
+-- _lagging.lua has the only other exception.
 local reservations = require('reservations')
 local running = require('running')
 local tenants = require('tenants')
 
 local loads = {}
-
--- Return the field of the queue's state hash with the delivery tag of a tenant's job that has started out of turn.
-local function out_of_turn_field(tenant)
-  return 'out_of_turn:' .. tenant
-end
 
 -- Return whether a tenant with a load is passed over. `level` is the lowest load that any other tenant would have with
 -- one more job.
@@ -159,36 +150,6 @@ function loads.find_exempt_turn(usual, entry, get_next_arrival)
   return turn.entry == earliest.entry and turn -- They differ if the state hash was deleted from outside.
 end
 
--- Mark a subqueue that a task's limit has unblocked as lagging, so that it starts the priority's next job. A priority
--- has at most one such subqueue. A later one does not replace it, because later waiters could then take its slot every
--- time.
-function loads.mark_lagging(queue, priority, subqueue)
-  call('HSETNX', keys.state(queue), 'lagging:' .. priority, subqueue)
-end
-
--- Undo mark_lagging(), if this subqueue is the marked one.
-function loads.clear_lagging(queue, priority, subqueue)
-  if call('HGET', keys.state(queue), 'lagging:' .. priority) == subqueue then
-    call('HDEL', keys.state(queue), 'lagging:' .. priority)
-  end
-end
-
--- Return the turn of a lagging subqueue's tenant, if that can still be served. Either way, it is no longer lagging.
-function loads.take_lagging_turn(queue, priority, subqueue)
-  loads.clear_lagging(queue, priority, subqueue)
-  local state = tenants.get_state(queue, priority, (ids.parse_subqueue(subqueue)))
-  state.finish_time = tenants.get_finish_time(state)
-  state.count = tenants.count_running(state)
-  state.subqueue = subqueue
-  local is_unblocked = call('ZSCORE', keys.unblocked(queue, priority, state.tenant), subqueue)
-  -- A tenant runs only one job out of turn at a time, however many limits it waits for. Its load does not count here.
-  -- A tenant that uses the slots which others leave idle always has a high load, and would never get such a turn.
-  local tag = call('HGET', keys.state(queue), out_of_turn_field(state.tenant))
-  local runs_another = tag and reservations.find(tag)
-  local may_start = state.finish_time and is_unblocked and not runs_another
-  return may_start and state
-end
-
 -- Return the finish time from which a turn is charged. That is its own, unless the tenant is far behind `earliest`,
 -- which is the virtual time less any credit. A tenant that was passed over may then catch up a few turns for each
 -- running job. A tenant that runs nothing was not passed over. When sharing by time, it is behind only because the
@@ -209,7 +170,7 @@ function loads.add_job(turn, tag)
   running.add(ids.tenant_limit(turn.queue, turn.tenant), turn.tenant, tag)
   tenants.reposition_elsewhere(turn)
   if turn.subqueue then
-    call('HSET', keys.state(turn.queue), out_of_turn_field(turn.tenant), tag)
+    require('lagging').record_start(turn, tag)
   elseif turn.displaced then
     call('HSET', keys.state(turn.queue), constants.EXEMPT_FIELD, tag)
   end
@@ -219,7 +180,7 @@ end
 function loads.remove_job(state, reservation)
   running.remove(ids.tenant_limit(state.queue, state.tenant), state.tenant, reservation.tag)
   if reservation.out_of_turn then
-    call('HDEL', keys.state(state.queue), out_of_turn_field(state.tenant))
+    require('lagging').record_end(state)
   end
   if state.exempt_tag == reservation.tag then
     call('HDEL', keys.state(state.queue), constants.EXEMPT_FIELD)

@@ -38,7 +38,7 @@ end
 --   entry, field  the tenant's entry in `loads` or false, and the field that holds it
 --   virtual_time  the priority's
 --   priorities    the digits of the priorities in which the queue has had tenants
---   lagging       the subqueue from loads.mark_lagging(), or false
+--   lagging       the subqueue from lagging.mark(), or false
 --   exempt_tag    the delivery tag of the queue's exempt job, or false
 --   share_by_time
 -- Redis forgets the header when a tenant has no waiting job. A reservation then gives it as `known_header`.

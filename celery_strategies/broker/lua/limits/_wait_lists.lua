@@ -9,6 +9,7 @@
 -- An unblocked waiter still needs a slot, and the limit does not stand idle until it has one. A waiter is therefore
 -- *lagging* if the virtual time has passed its position. It then does not wait for its tenant's turn.
 local fair_share = require('fair_share')
+local lagging = require('lagging')
 local loads = require('loads')
 local queues = require('queues')
 local running = require('running')
@@ -221,7 +222,7 @@ function wait_lists.forget_position(queue, priority, subqueue)
     end
   end
   call('HDEL', keys.state(queue), position_field(priority, subqueue))
-  loads.clear_lagging(queue, priority, subqueue)
+  lagging.clear(queue, priority, subqueue)
 end
 
 -- Return whether a limit is shared by slots. A mere rate is not, and costs go first.
@@ -284,7 +285,7 @@ function wait_lists.unblock_next(limit_id, queue, state)
     call('ZADD', keys.unblocked(queue, priority, tenant), 'NX', clock.now_us, subqueue)
     -- A tenant that fills its share with other jobs would be passed over whenever the limit has capacity.
     if wait_lists.is_lagging(queue, priority, subqueue) then
-      loads.mark_lagging(queue, priority, subqueue)
+      lagging.mark(queue, priority, subqueue)
     end
   end
   wait_lists.unblock_tenant(queue, priority, tenant)
