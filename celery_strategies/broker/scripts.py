@@ -24,7 +24,7 @@ from collections import ChainMap
 from enum import Enum
 from functools import cache
 from importlib import import_module
-from itertools import zip_longest
+from itertools import groupby, zip_longest
 from operator import attrgetter
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
@@ -185,14 +185,23 @@ def _bundle(opening: str, body: str, kombu_names: KombuNames) -> Script:
     modules: dict[str, str] = {}
     prelude = _read_marked("_prelude")
     _collect_modules(prelude + body, modules)
-    # Redis runs a whole script in every call, and one function is created faster than one for each module.
-    branches = (
-        f"if name == '{module}' then\n{_presize_tables(text)}end\n"
-        for module, text in modules.items()
-    )
-    loader = f"function load_module(name)\n{''.join(branches)}end\n"
-    code = _COMMENT_LINE.sub("", opening + prelude + loader + body)
+    code = _COMMENT_LINE.sub("", opening + prelude + _build_loader(modules) + body)
     return Script.from_source(_insert_values(_KEY.sub(_expand_key, code), kombu_names))
+
+
+def _build_loader(modules: dict[str, str]) -> str:
+    """Return the Lua function ``load_module(name)``, which runs one of some modules.
+
+    Redis runs a whole script in every call, and one function is created faster than one for each module. The function
+    tests the length of the name first, so that it need not compare the name with those of all modules.
+    """
+    code = "function load_module(name)\nlocal length = #name\n"
+    for length, names in groupby(sorted(modules, key=len), key=len):
+        code += f"if length == {length} then\n"
+        for name in names:
+            code += f"if name == '{name}' then\n{_presize_tables(modules[name])}end\n"
+        code += "end\n"
+    return code + "end\n"
 
 
 def _read_marked(name: str) -> str:
