@@ -45,7 +45,7 @@ DEFINITIONS = {
     "weight": "A tenant with weight 3 gets three times the share of a tenant with weight 1.",
     "slot time": "For how long the tenant's jobs have occupied slots. Two slots for an hour are 2 h.",
     "mean slots": "How many slots the tenant has held on average in the range.",
-    "share": "The tenant's part of all slot time in the range.",
+    "share": "The tenant's part of the slot time in the range.",
     "starts": "Attempts that have started in the range.",
     "failures": "Jobs that have failed in the range, after their last attempt.",
     "wait p50": "Half of the attempts started within this time of their publication or their ETA.",

@@ -381,6 +381,17 @@ def test_no_page_misses_the_tenants_of_an_excluded_queue(app, client, clock, sen
         markup = client.get(path).text.partition("<footer")[0]  # The charts' data are attributes.
         assert "no tenant" not in markup
         assert "strategies_fair_share" not in markup
-    assert "a tenant's pause or limit doesn't apply in them: ledger." in client.read("tenants")
+    assert "not counted here: ledger. A pause or a limit" in client.read("tenants")
     assert "lighter tenants" not in client.read("tenants")
     assert "entry-7" in client.read("jobs?tenant=acme")
+
+
+def test_a_tenant_has_the_same_share_in_the_list_and_on_its_page(
+    app, client, clock, make_worker, report_slots
+):
+    app.conf.update(strategies_fair_share=True, strategies_fair_share_exclude=["ledger"])
+    make_worker("ledger,jobs", strategies_strategy="least_busy").run_for(clock, 1)
+    report_slots(60, {"acme": 3, "bolt": 1})
+    report_slots(60, {None: 4}, "ledger")
+    for path in ("tenants", "tenant?name=acme"):
+        assert re.search(r"\b75(\.0)? ?%", client.read(path)), path

@@ -46,7 +46,7 @@ def show_tenant() -> Response:
     """Show one tenant in all queues. The snapshot lacks a tenant without jobs, which can be paused all the same."""
     snapshot = get_snapshot()
     name = normalize_tenant(request.args["name"])
-    charts = Charts(snapshot, default=DEFAULT_CHART_PERIOD)
+    charts = Charts(snapshot, default=DEFAULT_CHART_PERIOD, only_fair_queues=True)
     findings = [finding for finding in _get_crowding() if finding.target["tenant"] == name]
     if any(queue.unlisted for queue in snapshot.queues.values()):
         with get_dashboard().open_client() as client:
