@@ -22,6 +22,7 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       primary: teal
+extra_css: [site.css]
 hooks: [docs/hooks.py]
 plugins:
   - search:
