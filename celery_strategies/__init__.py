@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 
 from celery import Celery
 
-from celery_strategies.contrib.deduplication.declarations import debounce, unique
 from celery_strategies.errors import (
     BacklogFullError,
     CheckpointError,
@@ -29,8 +28,10 @@ from celery_strategies.errors import (
     StrategiesError,
     UniqueKeyError,
 )
+from celery_strategies.publishing.batch import publish
 from celery_strategies.publishing.current import current_tenant, tenant
 from celery_strategies.publishing.limits import limit, limits_concurrency
+from celery_strategies.publishing.middleware import tenant_middleware
 from celery_strategies.publishing.tenant import NO_TENANT, OutgoingJob, Tenant
 from celery_strategies.settings.loader import DEFAULTS_KEY, RECOMMENDED
 from celery_strategies.upstream import patches
@@ -41,10 +42,9 @@ from celery_strategies.version import __version__
 if TYPE_CHECKING:
     from celery_strategies.admin import Backlog, Client, JobSelector, JobState
     from celery_strategies.consumer.mixin import StrategyConsumerMixin
+    from celery_strategies.contrib.deduplication.declarations import debounce, unique
     from celery_strategies.contrib.resumable.checkpoints import checkpoint, last_checkpoint
     from celery_strategies.contrib.resumable.loops import checkpointed
-    from celery_strategies.publishing.batch import publish
-    from celery_strategies.publishing.middleware import tenant_middleware
     from celery_strategies.worker.execution.backoff import Backoff
     from celery_strategies.worker.execution.coroutines import lifespan
     from celery_strategies.worker.execution.costs import settle_cost
@@ -100,8 +100,8 @@ _LAZY_IMPORTS = {
     "checkpointed": "celery_strategies.contrib.resumable.loops",
     "last_checkpoint": "celery_strategies.contrib.resumable.checkpoints",
     "lifespan": "celery_strategies.worker.execution.coroutines",
-    "publish": "celery_strategies.publishing.batch",
-    "tenant_middleware": "celery_strategies.publishing.middleware",
+    "debounce": "celery_strategies.contrib.deduplication.declarations",
+    "unique": "celery_strategies.contrib.deduplication.declarations",
     "settle_cost": "celery_strategies.worker.execution.costs",
     "fencing_token": "celery_strategies.worker.execution.current",
 }

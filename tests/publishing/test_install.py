@@ -49,3 +49,8 @@ def test_app_without_strategies_settings_is_unaffected(
     sender = wrap_task_sender(app, lambda *args, **options: calls.append((args, options)))
     sender(*arguments, priority=5)
     assert calls == [(arguments, {"priority": 5})]
+
+
+def test_import_loads_no_optional_feature() -> None:
+    code = "import sys, celery_strategies; print('celery_strategies.contrib' in sys.modules)"
+    assert run_python(code) == "False\n"
