@@ -92,7 +92,8 @@ local function copy_globals() if not redis then {_GLOBALS} = get_globals() end e
 _FILE_MARKER = "--@"
 #: How Redis names a line of a bundle in an error.
 _POSITION = re.compile(r"@?user_(?:script|function): ?(\d+)")
-_COMMENT_LINE = re.compile(r"^ *--(?!@).*$", re.MULTILINE)
+#: Redis keeps a bundle's source in memory, and needs neither of these.
+_COMMENT_OR_INDENT = re.compile(r"^ *--(?!@).*$|^ +", re.MULTILINE)
 #: An argument of a call, with up to two levels of parentheses, and a key with its arguments.
 _ARGUMENT = r"(?:[^(),]|\((?:[^()]|\([^()]*\))*\))+"
 _KEY = re.compile(rf"(?<![\w.])keys\.(\w+)(?:\(({_ARGUMENT}(?:,{_ARGUMENT})*)\))?")
@@ -185,7 +186,7 @@ def _bundle(opening: str, body: str, kombu_names: KombuNames) -> Script:
     modules: dict[str, str] = {}
     prelude = _read_marked("_prelude")
     _collect_modules(prelude + body, modules)
-    code = _COMMENT_LINE.sub("", opening + prelude + _build_loader(modules) + body)
+    code = _COMMENT_OR_INDENT.sub("", opening + prelude + _build_loader(modules) + body)
     return Script.from_source(_insert_values(_KEY.sub(_expand_key, code), kombu_names))
 
 
