@@ -90,8 +90,9 @@ end
 -- turns with the next newcomer, instead of waiting for that tenant's whole credit.
 function by_time.end_free_job(state, reservation)
   turns.set_virtual_time(state, state.virtual_time + get_span(state, constants.CREDIT_PER_FREE_JOB))
-  local stride = by_time.compute_stride(state, run_times.measure_ms(reservation))
-  run_times.record(state, reservation, stride, get_refunded_turn(state, reservation), true)
+  local run_time_ms = run_times.measure_ms(reservation)
+  local stride = by_time.compute_stride(state, run_time_ms)
+  run_times.record(state, reservation, run_time_ms, stride, get_refunded_turn(state, reservation), true)
   if tenants.get_finish_time(state) then
     local count = tenants.count_running(state)
     tenants.place(state, by_time.get_first_finish_time(state, count), count)

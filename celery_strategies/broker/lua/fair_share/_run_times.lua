@@ -102,11 +102,9 @@ local function update_tenant_mean(state, run_time_ms, is_free)
   return smooth(times.tenant_mean, run_time_ms)
 end
 
--- Add a finished job to the moving averages, and store its tenant's last turn. `stride` is that of the job's real
--- run time.
-function run_times.record(state, reservation, stride, last_turn, is_free)
+-- Add a finished job to the moving averages, and store its tenant's last turn. `stride` is that of `run_time_ms`.
+function run_times.record(state, reservation, run_time_ms, stride, last_turn, is_free)
   local times = run_times.get(state)
-  local run_time_ms = run_times.measure_ms(reservation)
   local tenant_mean = update_tenant_mean(state, run_time_ms, is_free)
   local queue_mean = smooth(times.queue_mean, run_time_ms)
   local mean_stride = smooth(times.mean_stride, stride)
