@@ -46,7 +46,8 @@ def revoke(app, task_id, **options):
 
 def get_cleanups(gate):
     """Return the calls of ``after_return``."""
-    return gate.with_name("after_return").read_text().splitlines()
+    path = gate.with_name("after_return")
+    return path.read_text().splitlines() if path.exists() else []
 
 
 def wait_for_state(app, task_id, state):
@@ -249,7 +250,8 @@ def test_a_revoked_running_job_can_fail(app, start, stock, held, gate, log):
     gate.touch()
     assert log.wait(2) == ["a", "errback"]
     assert job.state == "FAILURE"
-    assert get_cleanups(gate) == ["a FAILURE"]
+    # Celery publishes the errback first, so another slot may have run it by now.
+    assert wait_until(lambda: get_cleanups(gate), "after_return is called") == ["a FAILURE"]
 
 
 def test_the_chain_of_a_revoked_running_job_goes_on(app, shared_worker, stock, held, gate, log):
