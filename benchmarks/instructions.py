@@ -3,8 +3,9 @@
 backlog     four slots empty a backlog of ten tenants
 near-empty  each job is published, and then fetched from an otherwise empty queue
 
-Each is counted with Redis Functions and with scripts alone. The load on the machine hardly changes a count, so this
-shows a change of 1 % in the Lua, which `cost` cannot. No worker runs: see instructions_jobs.py. It takes a few minutes.
+Each is counted with Redis Functions and with scripts alone. A count varies by only about 1 %, even on a busy machine.
+So this shows smaller changes in the Lua than `cost` does. No worker runs: see instructions_jobs.py.
+It takes a few minutes.
 """
 
 from __future__ import annotations
