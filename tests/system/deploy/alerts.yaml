@@ -1,5 +1,5 @@
 # Unit tests of deploy/alerts.yaml, for `promtool test rules`.
-rule_files: [../../deploy/alerts.yaml]
+rule_files: [../../../deploy/alerts.yaml]
 evaluation_interval: 1m
 
 tests:
