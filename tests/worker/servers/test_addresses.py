@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 from kombu import Connection
 from kombu.exceptions import OperationalError
@@ -57,6 +59,11 @@ def test_a_dead_stock_workers_job_is_restored_from_the_custom_keys(
     log.wait(1)
     assert {"app:held", "app:held_index"} == set(redis.client.keys("*held*"))
     stock.process.kill()
+    # A worker restores such messages as it starts, and then not for a minute.
+    wait_until(
+        lambda: redis.client.zcount("app:held_index", 0, time.time() - 1),
+        "the visibility timeout has passed",
+    )
     start_worker("mail")
     assert log.wait(2, timeout=40) == ["a", "a"]
 
