@@ -6,10 +6,10 @@ The simulation needs no Redis. It builds the values that the checks read from a 
 
 from __future__ import annotations
 
+import argparse
 import heapq
 import itertools
 import math
-import sys
 from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field, replace
 from random import Random
@@ -532,9 +532,13 @@ def judge(seed: int) -> Verdict:
     return Verdict(fleet.faults, fleet.look(), has_effect)
 
 
-def main(first: int, last: int) -> None:
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("first", type=int, help="the first seed")
+    parser.add_argument("last", type=int, help="the last seed")
+    args = parser.parse_args()
     counts = Counter[str]()
-    for seed in range(first, last + 1):
+    for seed in range(args.first, args.last + 1):
         verdict = judge(seed)
         if not verdict.faults:
             counts[
@@ -553,4 +557,4 @@ def main(first: int, last: int) -> None:
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:]))
+    main()
