@@ -61,6 +61,10 @@ def create_venv() -> None:
     python = VENV / "bin" / "python"
     if python.exists() and python.with_name("pip").exists():
         return
+    # If there is no .venv, tox and virtualenv write a file of that name, which points editors to theirs (PEP 832).
+    if VENV.is_file():
+        report(f"Replacing the file {VENV}, which points to {VENV.read_text().strip()}.")
+        VENV.unlink()
     # Keep the packages of an environment that only lacks pip, such as one that uv has created.
     create = [sys.executable, "-m", "venv", *([] if python.exists() else ["--clear"])]
     if find_spec("ensurepip"):

@@ -130,3 +130,12 @@ def test_homebrew_is_suggested_only_on_macos(tmp_path, monkeypatch, platform):
     with pytest.raises(environment.InstallError) as caught:
         environment.install_redis(tmp_path)
     assert ("brew install redis" in str(caught.value)) == (platform == "darwin")
+
+
+def test_a_redirect_file_is_replaced_by_the_environment(tmp_path, monkeypatch, capsys):
+    venv = tmp_path / ".venv"
+    venv.write_text(".tox/lint\n")
+    monkeypatch.setattr(environment, "VENV", venv)
+    environment.create_venv()
+    assert (venv / "bin" / "pip").exists()
+    assert f"Replacing the file {venv}, which points to .tox/lint" in capsys.readouterr().err
