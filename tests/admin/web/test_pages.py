@@ -395,3 +395,4 @@ def test_a_tenant_has_the_same_share_in_the_list_and_on_its_page(
     report_slots(60, {None: 4}, "ledger")
     for path in ("tenants", "tenant?name=acme"):
         assert re.search(r"\b75(\.0)? ?%", client.read(path)), path
+    assert "75.0 % without excluded queues" in client.read("tenant?name=acme")
