@@ -1,6 +1,6 @@
 -- Decide whether a redelivered job may start on its worker now. A job that was running when a process died is a
--- suspect. After `max deliveries` deaths it is isolated: it runs beside no other suspect, so that one more death proves
--- its guilt.
+-- suspect. After `max deliveries` deaths it is isolated: its worker runs no other suspect beside it, so that one more
+-- death proves its guilt.
 -- ARGV: prefix, delivery tag, max deliveries
 -- Returns: 1 if the job may start; 0 if it must be postponed, or the reservation had ended
 -- Safe to repeat: a job that was admitted is admitted again.
