@@ -99,7 +99,7 @@ METRICS = {
         ("queue",),
     ),
     "starving": Metric(
-        "1 if queues that go first have kept a queue waiting for a minute.", ("queue",)
+        "1 if queues that go first have kept a queue waiting for over a minute.", ("queue",)
     ),
     "attempts_total": Metric(
         "Attempts that have ended, by outcome: succeeded, ignored, expected (in throws), failed, retried or backoff.",
