@@ -1,7 +1,7 @@
 """Queue strategies, fair share and global limits for Celery workers on Redis.
 
-Importing the package registers it with Celery. Producers need it as well as workers, so import it in your celeryconfig,
-or call ``setup(app)`` where the app is created.
+Importing the package registers it with Celery, and ``CELERY_IMPORTS`` makes a worker import it. Producers need it too,
+so import it in your celeryconfig, or call ``setup(app)`` where the app is created.
 
 To read the code, start with ``consumer/mixin.py``. ``docs/architecture.md`` says what each folder has.
 
