@@ -232,10 +232,6 @@ class Keys:
         """Return the key of one of the audit log's streams."""
         return self._build("audit_log", stream)
 
-    def consumers(self, queue: str) -> str:
-        """Return the key of the sorted set of a queue's workers."""
-        return self._build("consumers", queue)
-
     def marker(self, queue: str) -> str:
         """Return the key of the sorted set on which idle workers block."""
         return self._build("marker", queue)
