@@ -10,6 +10,7 @@ import pytest
 from kombu.utils.imports import symbol_by_name
 
 from celery_strategies.broker.scripts import PATHS, read_source
+from celery_strategies.consumer import features
 from celery_strategies.consumer.features import FEATURES, Feature
 from tests.support.waiting import wait_until
 
@@ -61,6 +62,11 @@ def test_a_feature_has_only_hooks_that_its_host_calls(name):
     assert {"sidecar" if hook == "create_duties" else "worker" for hook in hooks} == {
         FEATURES[name]
     }
+
+
+def test_a_feature_that_overrides_no_hook_gives_the_sidecar_no_duty(monkeypatch):
+    monkeypatch.setattr(features, "get_features", lambda host: (Feature(),))
+    assert features.create_duties(worker=None) == []
 
 
 @pytest.mark.parametrize(
