@@ -144,6 +144,8 @@ class Run:
         self.monitor = monitor
         self.program = program
         self.deadline = deadline
+        #: No time limit or ETA of the workflow passes before this time. It is set when the workflow is published.
+        self.until = 0.0
         self.prefix = f"{uuid.uuid4().hex[:8]}-"
         self.subject_id = self.prefix + program.subject
         self.gate = self.prefix + "gate"
@@ -158,10 +160,10 @@ class Run:
         self._make_calls("before")
         if self.program.stop == "backlog":
             self._fill_slots()
-        published_at = time.monotonic()
+        self.until = time.monotonic() + self.deadline
         self._build(self.program.workflow).delay()
         if self.program.stop:
-            self._make_calls_at_stop(until=published_at + self.deadline)
+            self._make_calls_at_stop()
         self._wait_until_idle()
         self._make_calls("after")
         if not self.is_consuming:
@@ -173,26 +175,27 @@ class Run:
         self.is_late |= any(map(self._has_timed_out_early, self.program.workflow.jobs))
 
     def _has_timed_out_early(self, job: Job) -> bool:
-        """Return whether a job's time limit has passed before its function was called, or while it handled an error."""
+        """Return whether a job's time limit has passed before its call, at its gate, or while it handled an error."""
         seen = self.monitor.seen[self.prefix + job.name]
         has_run = any(text.startswith("run ") for text in seen)
         has_failed_twice = len({text for text in seen if text.startswith("task_failure ")}) > 1
-        is_early = has_failed_twice or ("event task-started" in seen and not has_run)
+        has_missed_call = "event task-started" in seen and not has_run
+        is_early = has_missed_call or "is late" in seen or has_failed_twice
         return "time limit" in job.ending and is_early
 
-    def _make_calls_at_stop(self, until: float) -> None:
-        """Make the calls of the moment "during". The subject's time limit or ETA does not pass before *until*."""
+    def _make_calls_at_stop(self) -> None:
+        """Make the calls of the moment "during"."""
         self.stop = "scheduled" if self.program.stop == "due" else self.program.stop
         self._wait_until_idle()
         if self.program.stop == "due":
             self._fill_slots()
             self.stop = "backlog"
-            self.is_late = time.monotonic() > until
+            self.is_late = time.monotonic() > self.until
             time.sleep(self.deadline)  # Until the ETA has passed.
             scheduled = f"strategies:{{{QUEUE}}}:scheduled"
             wait_until(lambda: not self.monitor.broker.exists(scheduled), "the job is due")
         self._make_calls("during")
-        self.is_late |= self._has_deadline() and time.monotonic() > until
+        self.is_late |= self._has_deadline() and time.monotonic() > self.until
         self.stop = None
         Path(self.gate).touch()
 
@@ -218,6 +221,7 @@ class Run:
             ending=job.ending,
             gate=self.gate if stop == "running" else None,
             on_signal=job.on_signal,
+            until=self.until,
         )
         options = {
             "countdown": {"countdown": SHORT_DELAY},

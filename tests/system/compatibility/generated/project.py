@@ -96,9 +96,12 @@ def shorten_waits(sender: Any, **_: object) -> None:
 
 
 def run_job(
-    task: Task, *results: object, ending: str, gate: str | None, on_signal: str | None
+    task: Task, *results: object, ending: str, gate: str | None, on_signal: str | None, until: float
 ) -> Any:
-    """Wait at a gate, if there is one, and end. Only the first run does either."""
+    """Wait at a gate, if there is one, and end. Only the first run does either.
+
+    The job's time limit does not pass before *until*, a value of ``time.monotonic()``.
+    """
     task_id = task.request.id
     note(task_id, f"run with {results} after {task.request.retries} retries")
     first_run = Path(f"{task_id}.started")
@@ -107,6 +110,9 @@ def run_job(
     first_run.touch()
     if gate:
         hold(task_id, gate, on_signal)
+        if ending == "soft time limit" and time.monotonic() > until:
+            # The task's handler may have taken the limit's signal. Then nothing would end the wait for it.
+            return note(task_id, "is late")
     return end(task, ending)
 
 
