@@ -7,6 +7,7 @@ import random
 import signal
 import socket
 import time
+from multiprocessing.sharedctypes import RawValue
 from typing import Any
 
 from celery import Task, signals
@@ -19,6 +20,8 @@ from tests.support.waiting import wait_until
 from tests.system.faults.project import client, wait_for_gate
 
 send_signal = Child.send_signal
+#: The longest that a job of ``race`` waits for its signal, in seconds. The children inherit this memory and share it.
+race_seconds = RawValue("d", 0.01)
 
 
 def send_signal_late(child: Child, *args: Any, **options: Any) -> None:
@@ -84,6 +87,13 @@ def next_job() -> None:
 
 @app.task(name="race", bind=True)
 def race(self: Task, signal_name: str) -> None:
-    """Terminate this job, and end at about the time when the signal comes."""
+    """Terminate this job, and end at about the time when the signal comes.
+
+    That time depends on the machine's load. So a job that is hit shortens the wait of the next ones by three steps, and
+    a job that is missed lengthens it by one. About a quarter of the jobs are then hit.
+    """
+    step = 1.05
+    race_seconds.value /= step**3  # In advance, because a job that is hit gets no further.
     app.control.revoke(self.request.id, terminate=True, signal=signal_name)
-    time.sleep(random.uniform(0, 0.01))
+    time.sleep(random.uniform(0, race_seconds.value))
+    race_seconds.value *= step**4
