@@ -144,7 +144,7 @@ class Run:
         self.monitor = monitor
         self.program = program
         self.deadline = deadline
-        #: No time limit or ETA of the workflow passes before this time. It is set when the workflow is published.
+        #: Neither a time limit nor the subject's ETA passes before this time. It is set when the workflow is published.
         self.until = 0.0
         self.prefix = f"{uuid.uuid4().hex[:8]}-"
         self.subject_id = self.prefix + program.subject
@@ -175,7 +175,10 @@ class Run:
         self.is_late |= any(map(self._has_timed_out_early, self.program.workflow.jobs))
 
     def _has_timed_out_early(self, job: Job) -> bool:
-        """Return whether a job's time limit has passed before its call, at its gate, or while it handled an error."""
+        """Return whether a job's time limit has passed too early.
+
+        That is before the job's function was called, while the job waited at its gate, or while it handled an error.
+        """
         seen = self.monitor.seen[self.prefix + job.name]
         has_run = any(text.startswith("run ") for text in seen)
         has_failed_twice = len({text for text in seen if text.startswith("task_failure ")}) > 1
