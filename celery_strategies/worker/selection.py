@@ -26,6 +26,7 @@ from celery_strategies.upstream.app import consume_priorities
 from celery_strategies.upstream.spawning import make_picklable
 from celery_strategies.worker.banner import extend_banner
 from celery_strategies.worker.recorder import Recorder
+from celery_strategies.worker.unchosen_pool import refuse_ordered_queues
 
 logger = get_logger(__name__)
 
@@ -86,6 +87,8 @@ def _configure_stock_worker(worker: WorkController, settings: Settings) -> None:
         value = worker.options.get(f"strategies_{option.replace('-', '_')}")
         if value not in (None, ()):
             raise invalid_setting(f"--{option}", value, f"needs {_get_remedy(worker)}")
+    own_pool = settings.pool if settings.pool in GREEN_POOLS else "strategies"
+    refuse_ordered_queues(worker, settings, own_pool)
     if settings != Settings():
         _say_what_is_ignored(worker, settings)
         if _count_levels(worker.app, settings):
