@@ -9,7 +9,6 @@ import signal
 from contextlib import closing
 
 import pytest
-from celery import chain
 
 from celery_strategies.admin.diagnosis.doctor import run_checks
 from tests.support.proxy import Proxy
@@ -58,34 +57,28 @@ def test_redis_is_set_up_so_that_no_job_is_lost(start_redis, app):
     assert server.client.llen("jobs") == 1
 
 
-def test_the_project_has_the_timeouts_that_the_guide_recommends():
-    [block] = parse_section(ROOT / "docs/operate/redis.md", "Set two timeouts")
-    assert block.text in (DEPLOY / "proj.py").read_text()
+def test_the_project_has_only_the_timeout_that_the_guide_recommends():
+    [block] = parse_section(ROOT / "docs/operate/redis.md", "Set a timeout for results")
+    project = (DEPLOY / "proj.py").read_text()
+    assert block.text in project
+    assert re.findall(r"\w*socket\w*timeout", project) == ["redis_socket_timeout"]
 
 
-def test_a_worker_stores_results_and_continues_chains_after_its_connections_go_silent(
-    redis, app, start
-):
-    def run_chain(*names):
-        steps = (app.signature("proj.hello", [name], immutable=True) for name in names)
-        result = chain(*(step.set(queue="celery") for step in steps)).delay()
-        # Without the project's timeouts, a result would take 120 seconds, and a publish would never end.
-        wait_until(
-            lambda: result.parent.successful() and result.successful(),
-            f"the chain {names} has succeeded",
-            timeout=100,
-            scale_timeout=False,
-        )
+def test_a_worker_stores_results_after_its_connections_go_silent(redis, app, start):
+    def greet(name):
+        result = app.send_task("proj.hello", [name], queue="celery")
+        # Without the project's timeout, the result would take 120 seconds.
+        wait_until(result.successful, f"{name} was greeted", timeout=100, scale_timeout=False)
 
     with closing(Proxy(lambda: redis.port)) as proxy:
-        # With one slot, the second chain meets the connections that the first has opened.
+        # With one slot, the second job meets the connection that the first has opened.
         command = f"{COMPOSE['worker']['command']} -c 1"
         worker = start(command, proxy.url, CELERY_RESULT_BACKEND=proxy.url)
         worker.wait_for(" ready.")
-        run_chain("Ann", "Bob")
+        greet("Ann")
         proxy.blackhole()
-        run_chain("Cem", "Dee")
-    assert re.findall(r"Hello (\w+)", worker.log.read_text()) == ["Ann", "Bob", "Cem", "Dee"]
+        greet("Bob")
+    assert re.findall(r"Hello (\w+)", worker.log.read_text()) == ["Ann", "Bob"]
 
 
 def test_the_dashboard_has_no_default_password():

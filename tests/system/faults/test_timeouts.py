@@ -1,6 +1,6 @@
 """What the two timeouts of ``docs/operate/redis.md`` cost, and what they leave alone. Here, they last one second.
 
-``tests/system/deploy/test_files.py`` shows what they are for.
+``tests/system/deploy/test_files.py`` shows what the one for results is for.
 """
 
 from __future__ import annotations
@@ -40,6 +40,18 @@ def test_a_job_whose_publish_has_timed_out_runs_twice(app, broker, proxy, start_
             proxy.set_mode("healthy")
         publishing.result()
     assert log.wait(3)[:3] == ["before", "job", "job"]
+
+
+def test_a_chain_goes_on_after_the_connection_for_publishes_goes_silent(
+    app, proxy, start_worker, log
+):
+    work = app.tasks["work"]
+    start_worker(broker_url=proxy.url)
+    (work.si("a") | work.si("b")).delay()
+    log.wait(2)
+    proxy.blackhole()
+    (work.si("c") | work.si("d")).delay()
+    assert log.wait(4) == ["a", "b", "c", "d"]
 
 
 def test_a_job_may_run_although_its_publish_has_raised(app, proxy, start_worker, send, log):
