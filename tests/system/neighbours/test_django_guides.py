@@ -221,7 +221,10 @@ for client in (Client(enforce_csrf_checks=True), AsyncClient(enforce_csrf_checks
     assert visit("get", "/queues/")["Location"] == "/admin/login/?next=/queues/"
     client.force_login(User.objects.create(username=f"customer of {name}"))
     assert visit("get", "/queues/static/dashboard.css").status_code == 302
-    client.force_login(User.objects.create(username=f"staff of {name}", is_staff=True))
+    client.force_login(User.objects.create(username=f"clerk of {name}", is_staff=True))
+    assert visit("get", "/queues/").status_code == 403
+    assert visit("post", "/queues/control?action=pause&queue=celery", headers={"X-Strategies": "1"}).status_code == 403
+    client.force_login(User.objects.create_superuser(f"staff of {name}"))
     assert b'"static/dashboard.css' in visit("get", "/queues/").content
     assert visit("get", "/queues/static/dashboard.css")["Content-Type"].startswith("text/css")
     form = {"data": "duration=10m", "content_type": "application/x-www-form-urlencoded"}
@@ -232,7 +235,7 @@ for client in (Client(enforce_csrf_checks=True), AsyncClient(enforce_csrf_checks
 """
 
 
-def test_only_staff_members_reach_the_dashboard(project):
+def test_only_superusers_reach_the_dashboard(project):
     project.add("proj/settings.py", "ALLOWED_HOSTS = ['*']\n")
     project.follow("Put the dashboard behind the staff login")
     project.manage("migrate")
