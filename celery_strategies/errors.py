@@ -22,7 +22,8 @@ class StrategiesError(Exception):
 class FairShareError(StrategiesError, ValueError):
     """A job was not published because its tenant, weight, concurrency or group is invalid or cannot be found.
 
-    Only raised if ``strategies_strict`` is enabled; otherwise the error is logged.
+    The app's own call raises it for a group. In other cases the error is logged, unless ``strategies_strict`` is
+    enabled.
     """
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import wraps
 from typing import Any
@@ -75,8 +74,11 @@ def _predict_tenants(
             inherited = _predict_tenants(app, settings, step, args, options, inherited)
             args = [None]  # The result of a step is not known yet.
         return inherited
-    with suppress(FairShareError):  # It is reported when the job is published.
-        job = replace(describe_signature(app, canvas, args), options=options)
-        if own := get_own_headers(get_tenant_spec(settings), job, settings):
-            return {own.headers.get(settings.fair_key_header)}
-    return inherited
+    job = replace(describe_signature(app, canvas, args), options=options)
+    try:
+        own = get_own_headers(get_tenant_spec(settings), job, settings)
+    except FairShareError:  # It is reported when the job is published.
+        return {None}
+    if own:
+        return {own.headers.get(settings.fair_key_header)}
+    return {None} if job.unknown_arguments else inherited

@@ -77,7 +77,7 @@ def current_tenant() -> str | None:
     parent = find_parent()
     if parent is None or parent.has_ended:
         return None
-    # Such a job may be queued under its parent's tenant, but have been meant for another.
+    # Such a job may have a tenant's header, as for an empty name, but have been meant for another tenant.
     if parent.headers.get(UNRESOLVED_HEADER):
         return None
     if parent.app not in _tenant_headers:

@@ -23,7 +23,7 @@ from celery_strategies.publishing.backlog_limit.runs import count_eager_run
 from celery_strategies.publishing.blocks import HiddenBlocks
 from celery_strategies.publishing.errbacks import PARENT_OPTION
 from celery_strategies.publishing.options import select_custom_options
-from celery_strategies.publishing.parents import JobScope, RunningJob
+from celery_strategies.publishing.parents import JobScope, RunningJob, begin_function
 from celery_strategies.publishing.sender import StrategiesSender, log_unused_block
 from celery_strategies.publishing.signatures import check_task
 from celery_strategies.publishing.tenant import Headers, get_header_specs
@@ -111,6 +111,8 @@ def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
         # What the job itself calls is not a step.
         scope = JobScope(RunningJob(app, options["headers"]))
         with _enter(None), HiddenBlocks(), count_eager_run(task, options), scope:
+            if not options.get("link"):  # Celery would call those in this scope.
+                begin_function(task)
             return apply(task, **options)
 
     return apply_with_headers

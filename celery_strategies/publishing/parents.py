@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextvars import ContextVar
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from celery import Celery, Task, signals
 
+from celery_strategies.publishing.workflows import CANVAS_TASKS
 from celery_strategies.upstream.app import find_running_request, has_context_stacks, unwrap_app
 
 
@@ -39,6 +40,8 @@ class JobScope:
 
     def __init__(self, job: RunningJob | None) -> None:
         self.job = job
+        #: Whether what the job publishes now is known to come from its task's own code.
+        self.is_in_function = False
 
     def __enter__(self) -> None:
         self._token = _scope.set(self)
@@ -57,6 +60,33 @@ def find_parent() -> RunningJob | None:
     return scope.job if scope else None
 
 
+def begin_function(task: Task) -> None:
+    """Note that the running job's function begins. That of a canvas task only publishes later steps."""
+    if scope := _scope.get():
+        scope.is_in_function = task.name not in CANVAS_TASKS
+
+
+def end_function() -> None:
+    """Note that the running job's function has ended, and that Celery may go on to publish its next steps."""
+    if scope := _scope.get():
+        scope.is_in_function = False
+
+
+def is_around_function() -> bool:
+    """Return whether the caller is in a running job, but may be outside that job's function."""
+    scope = _scope.get()
+    return bool(scope and scope.job and not scope.job.has_ended and not scope.is_in_function)
+
+
+def has_next_steps(request: Any) -> bool:
+    """Return whether Celery publishes anything when a job succeeds.
+
+    On a stock worker, no signal comes between the end of the function and those publishes. So the calls of such a job
+    cannot be told from Celery's.
+    """
+    return bool(request.chain or request.callbacks or request.chord)
+
+
 def _describe(task: Task, request: object) -> RunningJob:
     """Return the job of a request. Custom headers are its attributes in protocol 2, and a nested dict in protocol 1."""
     fields = vars(request)
@@ -71,6 +101,8 @@ def add_scopes_to_stock_worker() -> None:
 
 def _enter_scope(task: Task, **_: object) -> None:
     JobScope(_describe(task, task.request)).__enter__()
+    if not has_next_steps(task.request):
+        begin_function(task)
 
 
 def _exit_scope(**_: object) -> None:

@@ -16,7 +16,7 @@ from kombu import Producer, Queue
 
 from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY
 from celery_strategies.errors import FairShareError, ImproperlyConfigured, truncate_line
-from celery_strategies.publishing.backlog_limit.counting import BacklogLimit
+from celery_strategies.publishing.backlog_limit.counting import BacklogLimit, current_call
 from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.errbacks import (
     PARENT_OPTION,
@@ -25,6 +25,7 @@ from celery_strategies.publishing.errbacks import (
     copy_canvas,
 )
 from celery_strategies.publishing.options import select_custom_options
+from celery_strategies.publishing.parents import is_around_function
 from celery_strategies.publishing.tenant import (
     NO_TENANT,
     PARTITION_KEY_PROPERTY,
@@ -37,7 +38,7 @@ from celery_strategies.publishing.validation import load_producer_settings, log_
 from celery_strategies.publishing.workflows import begin_workflow
 from celery_strategies.settings import Settings, read_settings
 from celery_strategies.settings.loader import uses_package
-from celery_strategies.upstream.app import TaskSender, override_priority_steps
+from celery_strategies.upstream.app import TaskSender, get_registered_task, override_priority_steps
 
 if TYPE_CHECKING:
     from celery.app.amqp import task_message
@@ -209,8 +210,10 @@ class StrategiesSender:
         is_retry = bool(fields["retries"])
         parent = options.pop(PARENT_OPTION, None)
         for spec in self._header_specs:
+            # Eager mode names the parent of each later step.
+            is_required = spec.kind == "group" and parent is None and _is_own_call(job)
             resolved, is_from_block = resolve_headers(
-                spec, job, self._settings, is_retry=is_retry, parent=parent
+                spec, job, self._settings, is_retry=is_retry, parent=parent, is_required=is_required
             )
             if is_from_block:
                 later = spec.mark_inherited(resolved) or {spec.name_header: None}
@@ -227,6 +230,21 @@ class StrategiesSender:
                 options[PARTITION_KEY_PROPERTY] = resolved.get(spec.name_header)
         options["headers"] = headers
         return message
+
+
+def _is_own_call(job: OutgoingJob) -> bool:
+    """Return whether the app's own code publishes one of the app's own tasks, and so can be told of an error.
+
+    An error for a next step would fail a step that has succeeded, and one for an errback would hide a failure. A key
+    function cannot be expected to know Celery's tasks, or those of another service.
+    """
+    # Groups exclude the backlog limit, so only errbacks have a current call.
+    is_celerys_call = is_around_function() or current_call.get() is not None
+    return not (
+        is_celerys_call
+        or job.task.startswith("celery.")
+        or get_registered_task(job.app, job.task) is None
+    )
 
 
 def _is_routed(queue: Queue | None, options: Mapping[str, Any]) -> bool:

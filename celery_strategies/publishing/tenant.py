@@ -128,7 +128,8 @@ class OutgoingJob:
         """Return a task argument by name, whether it was passed by position or by keyword.
 
         A position says nothing if this process has not imported the task, or if a decorator adds an argument before
-        it. The method then logs a warning, once for each task, and returns None. Keywords always work.
+        it. The method then logs a warning, once for each task, and returns None. Keywords always work. If a group key
+        then comes out as None, the app's call of an imported task raises `FairShareError`.
 
         Args:
             name: The name of a parameter of the task function.
@@ -227,8 +228,9 @@ def resolve_headers(
     *,
     is_retry: bool,
     parent: Headers | None,
+    is_required: bool = False,
 ) -> Resolution:
-    """Determine the tenant or group headers of a job. Invalid values are logged and ignored.
+    """Determine the tenant or group headers of a job. After an error, the job has none, and inherits none.
 
     Args:
         spec: The headers to determine.
@@ -236,29 +238,37 @@ def resolve_headers(
         settings: The producer's settings.
         is_retry: Whether the job is a retry, for which the resolver is not called again.
         parent: Headers to inherit in place of those of the running job, if they include the name.
+        is_required: Whether to raise an error instead of logging it, also for an argument that cannot be found.
 
     Returns:
         The headers, and whether they come from a block.
 
     Raises:
-        FairShareError: A value is invalid and ``strategies_strict`` is enabled.
+        FairShareError: The value cannot be computed, and it is required or ``strategies_strict`` is enabled.
     """
     own: Resolution | None = None
-    mark: Headers = {}
     if not is_retry:
         try:
             own = get_own_headers(spec, job, settings)
         except Exception as error:
+            if is_required:
+                raise
             omitted = "group, so it may run out of order" if spec.kind == "group" else spec.kind
             log_unless_strict(settings, omitted, error)
-            mark = mark_unresolved()
+            return Resolution(mark_unresolved())
     elif spec.name_header in job.headers:
         own = Resolution(spec.select_headers(job.headers))
     if own is not None:
         return own
+    if is_required and job.unknown_arguments:
+        names = " and ".join(sorted(job.unknown_arguments))
+        raise FairShareError(
+            f"{spec.setting} cannot find {names} among the positional arguments of task {job.task}. "
+            f"Pass {names} by keyword"
+        )
     if parent is None or spec.name_header not in parent:
         parent = get_parent_headers(spec)
-    inherited = spec.select_inherited(parent) | mark
+    inherited = spec.select_inherited(parent)
     if job.unknown_arguments:
         # The job may be another tenant's than its parent, and a cancel of the parent's tenant must not take it.
         return Resolution({**spec.reduce_to_mark(inherited), IN_DOUBT_HEADER: True})

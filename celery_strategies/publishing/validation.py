@@ -2,14 +2,19 @@
 
 An invalid setting or header, or an exception in a user's resolver, must not prevent a job from
 being published. The error is logged and the job is published without the affected value, unless
-``strategies_strict`` is enabled.
+``strategies_strict`` is enabled. Groups are the exception: a job without its group would run out
+of order, so the app's own call raises (see ``sender.py``).
 """
 
 from __future__ import annotations
 
 import logging
+import re
 import time
 from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from typing import NoReturn
 from weakref import WeakKeyDictionary
 
 from celery import Celery
@@ -75,4 +80,11 @@ def load_producer_settings(conf: Mapping[str, object]) -> Settings:
         if settings.strict:
             raise error
         logger.error("Ignoring an invalid setting while publishing: %s", error)
+        # As when this process cannot import the function. Jobs must not go out as if they had no group.
+        if settings.group_mode and re.match(r"(?i)\w*strategies_group_key\b", str(error)):
+            settings = replace(settings, group_key=partial(_raise_invalid_key, str(error)))
     return settings
+
+
+def _raise_invalid_key(message: str, _job: object) -> NoReturn:
+    raise FairShareError(message)

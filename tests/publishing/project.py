@@ -82,7 +82,7 @@ def publish_workflows() -> None:
     chord([first.clone(), first.clone()], job("body")).delay()
     # An invalid tenant must not cause the chord body to be lost.
     chord([first.clone(), first.clone()], invalid_tenant.s(label="from a body")).delay()
-    expected["from a body"] = "acme"
+    expected["from a body"] = "no tenant"
 
     failing, hanging = fail.s(tenant="acme"), hang.s(tenant="acme")
     failing.clone().on_error(job("failed")).delay()

@@ -102,7 +102,7 @@ def test_invalid_tenant_is_ignored(broker: Broker, make_app: MakeApp, value: Any
     app.tasks["add"].delay()
     run_job(app, app.tasks["add"].delay, fair_key="acme", fair_weight=2)
     app.send_task("add", headers={"fair_key": 3.5, "trace": "1"})
-    assert broker.get_tenants() == [(None, None), ("acme", 2), (None, None)]
+    assert broker.get_tenants() == [(None, None)] * 3
     assert broker.get_messages()[-1].headers["trace"] == "1"
 
 
@@ -131,19 +131,19 @@ def test_repeated_errors_are_logged_once_per_interval(
 ) -> None:
     app = make_app(strategies_fair_share=lambda _: 3.5, strategies_group_key=lambda _: {}["order"])
     for _ in range(3):
-        app.tasks["add"].delay()
+        app.send_task("mail")
     assert caplog.messages == [
         (
-            "Publishing a job without its tenant: strategies_fair_share returned 3.5 for task add: "
+            "Publishing a job without its tenant: strategies_fair_share returned 3.5 for task mail: "
             "a tenant must be a string, an integer or a UUID"
         ),
         (
             "Publishing a job without its group, so it may run out of order: "
-            "strategies_group_key raised KeyError('order') for task add"
+            "strategies_group_key raised KeyError('order') for task mail"
         ),
     ]
     monkeypatch.setattr(validation, "LOG_INTERVAL", 0)
-    app.tasks["add"].delay()
+    app.send_task("mail")
     assert len(caplog.messages) == 4
 
 

@@ -183,7 +183,8 @@ class EventBus:
             return {} if tenant is None else {settings.fair_key_header: tenant}
         except Exception as error:
             log_unless_strict(settings, "tenant", error)
-            return mark_unresolved()
+            # Without the empty header, the jobs would get the tenant of the job that publishes the event.
+            return {settings.fair_key_header: None, **mark_unresolved()}
 
 
 class DeclareSubscriptions(bootsteps.StartStopStep):

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 from celery import Task, signals
 from kombu import Producer
 
-from celery_strategies.publishing.parents import find_parent
+from celery_strategies.publishing.parents import find_parent, has_next_steps
 from celery_strategies.publishing.workflows import CANVAS_TASKS
 
 #: A *fan-out* is a run of a job that has published this many jobs by its own calls. The limit counts them for each
@@ -201,10 +201,7 @@ def add_runs_to_stock_worker() -> None:
 
 
 def _begin_stock_run(task: Task, **_: object) -> None:
-    request = task.request
-    # No signal comes between the end of the function and the publication of the next steps.
-    has_next_steps = request.chain or request.callbacks or request.chord
-    if not (request.is_eager or has_next_steps):
+    if not (task.request.is_eager or has_next_steps(task.request)):
         begin_run(task, keeps_checkpoints=False)
 
 

@@ -95,9 +95,8 @@ def test_a_tenant_is_not_mixed_with_a_group_of_the_same_name(app, declare):
         {"strategies_fair_share": lambda _: 1 / 0},
         {"strategies_fair_share": lambda _: object()},
         {"strategies_fair_share": "no.such:function"},
-        {"strategies_group_key": lambda _: 1 / 0},
     ],
-    ids=["error", "invalid name", "invalid setting", "group"],
+    ids=["error", "invalid name", "invalid setting"],
 )
 def test_calls_whose_tenant_is_unknown_are_never_merged(app, declare, decorator, settings):
     app.conf.update(settings)
