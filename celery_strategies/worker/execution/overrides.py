@@ -24,6 +24,7 @@ from celery_strategies.worker.execution.delivery import (
     find_delivery,
     note_raised_exception,
 )
+from celery_strategies.worker.execution.exchanges import declare_retry_exchange
 from celery_strategies.worker.execution.failures import describe_retry
 from celery_strategies.worker.execution.states import Progress
 from celery_strategies.worker.execution.tasks import get_retry_cause, is_replacing
@@ -144,6 +145,8 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
     @wraps(app.send_task)
     def send_task_and_record_retry(name: str, *args: object, **options: Any) -> object:
         """Publish a task. A running job's retry goes through its delivery, and in a coroutine is deferred."""
+        if options.get("retries"):
+            options.update(declare_retry_exchange(app, options))
         # Before the publish, after which another slot may run the retry under the same id.
         delivery = find_delivery(options.get("task_id")) if options.get("retries") else None
         if delivery is None:
