@@ -27,6 +27,7 @@ Overridden on single objects, which other apps do not see:
   ``worker/pools/asyncio.py``, ``upstream/worker.py``);
 * the Kombu connections over which a worker publishes, and the redis-py clients, pools and connections for its results
   and publishes (``broker/idle_connections.py``, ``broker/refusals.py``, ``broker/large_writes.py``);
+* the signal ``task_failure``, while a prefork worker reports a hard time limit (``upstream/worker.py``);
 * a worker's banner (``worker/banner.py``);
 * a stock worker's request (``worker/recorder.py``) and channel (``worker/selection.py``);
 * a producer and its channel, during one publish, ``queue_declare`` or ``queue_delete``, and a producer on which

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Literal
 
 from billiard import common
-from celery import VERSION, Celery, Task, concurrency
+from celery import VERSION, Celery, Task, concurrency, signals
 from celery.app import trace
 from celery.worker import WorkController, state
 from celery.worker.request import Request
@@ -109,6 +109,27 @@ def discard(request: Request, reason: str) -> None:
 def get_context(request: Request) -> Any:
     """Return a job's request as signal receivers and result backends see it, with its chain and its callbacks."""
     return request._context
+
+
+@contextmanager
+def skip_failure_hooks(request: Request) -> Iterator[None]:
+    """Keep a request that has reported its failure from repeating its errbacks, its chord's count and ``task_failure``.
+
+    At a hard time limit, ``on_failure`` and ``on_timeout`` both do that, the signal from Celery 5.7 on. Neither call
+    can be left out: apps override them, and only the second calls the task's own handlers.
+    """
+    send = signals.task_failure.send
+    ident = threading.get_ident()
+
+    def send_for_others(*args: Any, **fields: Any) -> object:
+        is_repeated = threading.get_ident() == ident and fields.get("task_id") == request.id
+        return [] if is_repeated else send(*args, **fields)
+
+    with ExitStack() as stack:
+        for name in ("errbacks", "chord", "chain"):
+            stack.enter_context(override_item(vars(get_context(request)), name, None))
+        stack.enter_context(override_item(vars(signals.task_failure), "send", send_for_others))
+        yield
 
 
 def wrap_new_backends(app: Any, wrap: Callable[[Any], Any]) -> AbstractContextManager[None]:

@@ -12,7 +12,7 @@ import os
 import signal
 import threading
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from io import FileIO
 
 import billiard
@@ -305,7 +305,8 @@ class ProcessPool(SlotPool[Child]):
         if limit is not None:
             # Celery's own pool calls both, in this order.
             request.on_failure(info := capture_exception(TimeLimitExceeded(limit)))
-            request.on_timeout(False, limit)
+            with upstream.skip_failure_hooks(request) if "task-failed" in events else nullcontext():
+                request.on_timeout(False, limit)
         else:
             status = human_status(child.process.exitcode)
             error = WorkerLostError(f"Worker exited prematurely: {status} Job: {request.id}.")

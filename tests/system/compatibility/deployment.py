@@ -431,6 +431,8 @@ class Deployment:
         if self.pool == "prefork" and "failure TimeLimitExceeded" in signals:
             # Both workers send SIGKILL 0.1 s after SIGTERM, whether or not the child has been scheduled in between.
             signals = [signal for signal in signals if signal != "postrun None"]
+            if self.stock and signals.count("failure TimeLimitExceeded") == 2:
+                signals.remove("failure TimeLimitExceeded")  # Celery 5.7 sends it twice.
         if signals.count("prerun") > 1 or {"postrun None", TERMINATED} & {*signals}:
             # Events and signals from different processes arrive in any order.
             events, signals = sorted(events), sorted(signals)

@@ -92,7 +92,10 @@ SETTINGS = {
         DEFAULTS
     ),
     "task_soft_time_limit task_time_limit": same(
-        DEFAULTS, "a soft limit that is caught", "a hard limit"
+        DEFAULTS,
+        "a soft limit that is caught",
+        "a hard limit",
+        note="But a hard limit calls the errbacks only once: see [above](#what-a-program-can-notice).",
     ),
     "task_ignore_result": same("an ignored result"),
     "task_store_errors_even_if_ignored": same("a kept error of an ignored result"),
@@ -279,7 +282,11 @@ EVENTS = {
 
 EXCHANGE_TYPES = {
     "direct": same("one task"),
-    "topic": same("queues and exchanges"),
+    "topic": same(
+        "queues and exchanges",
+        note="But a retry declares its exchange, and so reaches the queues that its routing key matches. A stock "
+        "worker drops the retry without a word, unless it has published to that exchange over the same connection.",
+    ),
     "fanout": same(
         BROADCAST,
         note="A worker that loses its lease loses its waiting copies. The Kombu mixin refuses it.",

@@ -116,6 +116,17 @@ def excuse_killed_greenlet(mismatch: Mismatch) -> None:
         mismatch.accept(stock=("event task-succeeded",))
 
 
+def excuse_repeated_timeout(mismatch: Mismatch) -> None:
+    has_timed_out = any("task_failure TimeLimitExceeded" in job for job in mismatch.ours.values())
+    if mismatch.config.pool != "prefork" or not has_timed_out:
+        return
+    is_errback = mismatch.name.endswith(".errback")
+    for entry in mismatch.ours[mismatch.name]:
+        is_hook = entry.startswith(("task_failure TimeLimit", "inline errback TimeLimit"))
+        if (is_errback or is_hook) and entry in mismatch.only_stock:
+            mismatch.only_stock.remove(entry)
+
+
 class Difference(NamedTuple):
     #: Both texts are Markdown.
     description: str
@@ -154,6 +165,11 @@ ACCEPTED = [
         "With gevent, a terminated job sends no `task-succeeded` event.",
         "Stock Celery sends one, although the job hasn't succeeded.",
         excuse_killed_greenlet,
+    ),
+    Difference(
+        "With prefork, a hard time limit calls the job's errbacks once, and sends `task_failure` once.",
+        "Stock Celery calls the errbacks twice, and from 5.7 on also sends the signal twice.",
+        excuse_repeated_timeout,
     ),
 ]
 

@@ -1,0 +1,24 @@
+"""A task that meets its hard time limit, and everything that hears of it."""
+
+from __future__ import annotations
+
+import time
+
+from celery import signals
+
+from tests.support.project import app, write
+
+
+@signals.task_failure.connect
+def note_failure(task_id, **_):
+    write(f"signal {task_id}")
+
+
+@app.task(name="errback")
+def errback(request, error, traceback, name):
+    write(name)
+
+
+@app.task(name="hang", time_limit=1, ignore_result=False)
+def hang():
+    time.sleep(60)
