@@ -53,6 +53,8 @@ UNRESOLVED_HEADER = "fair_unresolved"
 IN_DOUBT_HEADER = "fair_in_doubt"
 #: The message property that counts how often operators have retried a job.
 OPERATOR_RETRIES_PROPERTY = "operator_retries"
+#: The message property of a retry whose job may have run twice. See ``worker/execution/copies.py``.
+COPY_PROPERTY = "copy_of"
 #: The message property with the number of processes that have died with a job.
 CRASHES_PROPERTY = "crashes"
 #: The field of a unique or debounced job's envelope that has its ``UniqueClaim``.

@@ -46,6 +46,7 @@ TEMPLATES = {
     "kept_bytes": "kept_bytes:<kind>",
     "worker": "worker:<id>",
     "requeued": "requeued:<id>",
+    "copies": "copies:<digest>",
     "broadcast_number": "broadcast_number:<id>",
     "limit": "limit:<limit>",
     "blocked_queues": "blocked_queues:<limit>",

@@ -55,6 +55,8 @@ class Delivery:
     #: The decoded message, and Kombu's view of it. Both are set by :meth:`open`.
     envelope: Envelope
     message: Message
+    #: The delivery tag that Kombu has given the message when it was published. The message now has the reservation's.
+    published_tag: object = None
     #: None until the delivery is settled.
     outcome: Outcome | None = None
     #: Whether ``message.ack()`` has been called. That alone sends nothing to Redis.
@@ -82,6 +84,7 @@ class Delivery:
         assert reservation.message is not None
         try:
             self.envelope = envelope = decode_envelope(reservation.message)
+            self.published_tag = envelope["properties"].get("delivery_tag")
             envelope["properties"]["delivery_tag"] = reservation.tag.encode()
             if "body" not in envelope:
                 raise KeyError("body")

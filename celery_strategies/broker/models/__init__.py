@@ -9,6 +9,7 @@ from celery_strategies.broker.models.cancellations import (
     CancelReason,
     HistorySettings,
 )
+from celery_strategies.broker.models.copies import RunStatus
 from celery_strategies.broker.models.failures import (
     Disposal,
     ExceptionDetails,

@@ -27,6 +27,7 @@ from celery_strategies.broker.models import (
     RecordState,
     RequeueReason,
     Reservation,
+    RunStatus,
     StoredReservation,
     SubqueueId,
     TaskLimit,
@@ -347,8 +348,24 @@ class ReservationOperations(BaseStore):
         self, tag: DeliveryTag, *, will_publish: bool = False
     ) -> CancelReason | None:
         """Return which call has marked a running job, if any. *will_publish* announces its retry or its next steps."""
-        reason = self.run_script("check_cancelled", tag.encode(), int(will_publish))
-        return CancelReason(reason.decode()) if reason else None
+        return self.check_run(tag, will_publish=will_publish).cancelled
+
+    def check_run(
+        self, tag: DeliveryTag, copies_id: str = "", *, will_publish: bool = False
+    ) -> RunStatus:
+        """Do as :meth:`check_cancelled`, and also read the marks of the job's copies."""
+        reason, is_lost, marks = self.run_script(
+            "check_cancelled", tag.encode(), int(will_publish), copies_id
+        )
+        return RunStatus(
+            CancelReason(reason.decode()) if reason else None,
+            bool(is_lost),
+            frozenset(mark.decode() for mark in marks),
+        )
+
+    def mark_copies(self, copies_id: str, marks: Iterable[str]) -> None:
+        """Tell the other copies of a job, for a day, what this one has done."""
+        self.run_script("mark_copies", copies_id, *marks)
 
     def get_reserved_message(self, tag: DeliveryTag) -> tuple[Envelope | None, bool]:
         """Return a reserved message (None if the reservation has ended), and whether it was acked early.

@@ -8,7 +8,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
@@ -22,7 +21,6 @@ from celery.utils.log import get_logger
 from celery.worker.request import Request
 from celery.worker.state import task_ready
 
-from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
 from celery_strategies.broker.constants import DUE_AT_PROPERTY
 from celery_strategies.broker.models import (
     BACKOFF_SINCE_PROPERTY,
@@ -59,6 +57,7 @@ from celery_strategies.worker.execution.cancellation import (
     end_workflow_after_success,
     find_steps,
 )
+from celery_strategies.worker.execution.copies import Copies
 from celery_strategies.worker.execution.current import (
     call_as_current,
     get_current_delivery,
@@ -76,8 +75,8 @@ from celery_strategies.worker.execution.failures import (
 )
 from celery_strategies.worker.execution.hooks import RunHooks
 from celery_strategies.worker.execution.redaction import redact_repr
-from celery_strategies.worker.execution.shield import shielded
 from celery_strategies.worker.execution.states import CancelState, Progress, TraceResult
+from celery_strategies.worker.execution.status import read_status, wait_for_status
 
 logger = get_logger(__name__)
 
@@ -128,6 +127,8 @@ class TaskDelivery(Delivery):
 
     #: A job that uses checkpoints has its checkpointer here.
     hooks = RunHooks()
+    #: The value of :attr:`copies`, once that has been used.
+    used_copies: Copies | None = None
     #: The ``real_costs`` that Redis has confirmed.
     sent_costs: dict[str, float] | None = None
     #: The seconds after which the slot's hard deadline ends the job: its hard time limit, or ``checkpoint_timeout``.
@@ -165,6 +166,12 @@ class TaskDelivery(Delivery):
         for feature in get_features():
             feature.on_open(self)
         return None
+
+    @property
+    def copies(self) -> Copies:
+        """What the job knows of its other copies. Most jobs never ask."""
+        self.used_copies = self.used_copies or Copies(self)
+        return self.used_copies
 
     @property
     def blocking_stores(self) -> StorePool:
@@ -332,28 +339,27 @@ class TaskDelivery(Delivery):
 
     # Cancelling
 
-    @shielded
-    def check_cancelled(self, *, will_publish: bool = False) -> CancelReason | None:
-        """Ask Redis whether the job is cancelled or revoked. Without an answer, it goes on, as on a stock worker.
+    def check_cancelled(
+        self, *, will_publish: bool = False, must_know: bool = False
+    ) -> CancelReason | None:
+        """Ask Redis whether the job is cancelled or revoked, and what its other copies have done.
 
         Args:
             will_publish: Whether the job is about to publish its retry, its replacement or its next steps.
+            must_know: Whether a job with ``acks_late`` waits for the answer, since an outage may give it a second
+                copy. Otherwise it goes on without one, as on a stock worker.
         """
-        with suppress(*REDIS_ERRORS), self.blocking_stores.acquire() as store:
-            check = partial(store.check_cancelled, self.reservation.tag, will_publish=will_publish)
-            was_open = store.connection.is_open()
-            try:
-                return check()
-            except ConnectionLost:
-                # A hosted Redis closes a connection that is idle during a long job.
-                if was_open:
-                    return check()
-        return None
+        tag = self.reservation.tag
+        ask = partial(read_status, self.blocking_stores, tag, self.copies.id, will_publish)
+        must_wait = must_know and self.request.task.acks_late
+        status = wait_for_status(ask, self.slot, self.apply_time_limits_to_wait, must_wait)
+        self.copies.update(status)
+        return status.cancelled if status else None
 
     def publish_retry(self, publish: Callable[[], object]) -> object:
         """Call a blocking function that publishes the job's retry, unless the job is cancelled or revoked."""
         result = None
-        match self.check_cancelled(will_publish=True):
+        match self.check_cancelled(will_publish=True, must_know=bool(self.later_tasks)):
             case CancelReason.CANCELLED:
                 self.cancel_state = CancelState.JOB_CANCELLED
             case CancelReason.REVOKED:
@@ -365,11 +371,13 @@ class TaskDelivery(Delivery):
         return result
 
     def on_replace(self) -> None:
-        """Raise ``Ignore`` if the job is cancelled, so that its replacement is not published."""
-        if self.check_cancelled(will_publish=True) is CancelReason.CANCELLED:
+        """Raise ``Ignore`` if the job is cancelled, or another copy has gone on, so that it is not replaced."""
+        if self.check_cancelled(will_publish=True, must_know=True) is CancelReason.CANCELLED:
             self.cancel_state = CancelState.JOB_CANCELLED
             raise Ignore("the job was cancelled")
         self.cancel_state = CancelState.SUCCESSOR_PUBLISHED
+        if self.copies.is_replaced(self.request.task.request):
+            raise Ignore("another copy of the job has continued its workflow")
 
     def _apply_cancel(self, error: BaseException | None) -> None:
         """Keep a cancelled job, whose function has just ended, from failing and from starting its next steps."""
@@ -379,11 +387,14 @@ class TaskDelivery(Delivery):
         is_exit = is_raised_by_pool(error)
         if is_exit and not self.is_terminated:
             return
-        if (
-            self.cancel_state is CancelState.NONE
-            and self.check_cancelled() is CancelReason.CANCELLED
-        ):
-            self.cancel_state = CancelState.JOB_CANCELLED
+        if self.cancel_state is CancelState.NONE:
+            fails_workflow = bool(self.later_tasks) and not (
+                is_exit or isinstance(error, TaskPredicate)
+            )
+            if self.check_cancelled(must_know=fails_workflow) is CancelReason.CANCELLED:
+                self.cancel_state = CancelState.JOB_CANCELLED
+            elif fails_workflow and (request := self._get_traced_request()):
+                self.copies.prepare_failure(request)
         if is_exit or self.cancel_state is not CancelState.JOB_CANCELLED:
             return
         if error is not None and not isinstance(error, TaskPredicate):
@@ -391,16 +402,20 @@ class TaskDelivery(Delivery):
             logger.warning("Task %s was cancelled, and has then raised %r", name, error)
         raise Ignore("the job was cancelled")
 
+    def _get_traced_request(self) -> Any:
+        """Return the tracer's own request, or None. Celery's ``Task.__call__`` may have pushed another."""
+        return next(iter(self.request.task.request_stack.stack), None)
+
     def _stop_workflow_if_cancelled(self) -> None:
-        """Keep a cancelled job that has succeeded from starting its next steps."""
-        # The tracer's own request. Celery's Task.__call__ may have pushed another.
-        request = next(iter(self.request.task.request_stack.stack), None)
+        """Keep a job that has succeeded from starting its next steps if it is cancelled, or they have started."""
+        request = self._get_traced_request()
         if request is None or not (request.chain or request.callbacks or request.chord):
             return
-        if self.check_cancelled(will_publish=True) is CancelReason.CANCELLED:
+        if self.check_cancelled(will_publish=True, must_know=True) is CancelReason.CANCELLED:
             self.cancel_state = CancelState.NEXT_STEPS_CANCELLED
             self._detached_workflow = detach_workflow(request)
         else:
+            self.copies.prepare_success(request)
             steps = find_steps(request.chain, request.callbacks, request.chord)
             self.step_ids = {options["task_id"] for options in steps}
 
@@ -422,6 +437,8 @@ class TaskDelivery(Delivery):
 
     def _report_end(self, result: TraceResult | None) -> None:
         """Tell Celery how the job has ended. Without a result, the pool has done that already."""
+        if self.used_copies:
+            self.used_copies.note_result(result, self.slot)
         if self.cancel_state is CancelState.NEXT_STEPS_CANCELLED:
             end_workflow_after_success(self.request.task.backend, self._detached_workflow)
         if result is None:

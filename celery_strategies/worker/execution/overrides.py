@@ -158,10 +158,16 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
                 return None
             return send_task(name, *args, **{**options, **inherited})
         options = _annotate_retry(delivery, name, options)
-        if name == delivery.request.type:
+        if is_same_task := name == delivery.request.type:
             task_args, task_kwargs = _select_arguments(*args, **options)
             options.update(delivery.hooks.get_retry_properties(task_args, task_kwargs))
-        publish = partial(delivery.publish_retry, partial(send_task, name, *args, **options))
+
+        def send_retry() -> object:
+            # Only now is it known whether the job may have another copy.
+            inherited = delivery.copies.get_retry_properties() if is_same_task else {}
+            return send_task(name, *args, **options | inherited)
+
+        publish = partial(delivery.publish_retry, send_retry)
         if defer_retry(publish):
             return None  # Task.retry() ignores the result.
         return publish()

@@ -72,6 +72,7 @@ from celery_strategies.worker.execution.admission import (
     schedule_undecoded,
 )
 from celery_strategies.worker.execution.cancellation import report_job
+from celery_strategies.worker.execution.copies import Copies
 from celery_strategies.worker.execution.delivery import TaskDelivery, TimeLimits, held_delivery
 from celery_strategies.worker.execution.events import SlotEventDispatcher
 from celery_strategies.worker.execution.failures import get_private_tasks
@@ -114,6 +115,8 @@ class TaskConsumer(StrategyConsumerMixin):
         self._create_delivery = create_delivery
         #: The job that the slot is processing, if any. Its class depends on the pool.
         self.delivery: Any = None
+        #: What the slot's last job may yet have to tell its other copies.
+        self._last_copies: Copies | None = None
 
     def is_alive(self) -> bool:
         """Return whether the slot may still fetch."""
@@ -134,6 +137,15 @@ class TaskConsumer(StrategyConsumerMixin):
             # Wake the next idle slot so that it also sees the shutdown flag.
             self.slot.context.slot_wakeup.notify()
 
+    def consume_one(self) -> bool:
+        """Also tell any further copy of the last job what that has done, if its ack does not reach Redis."""
+        try:
+            return super().consume_one()
+        except REDIS_ERRORS:
+            if self._last_copies and self.slot.pending_ack:
+                self._last_copies.send_marks(self.slot)
+            raise
+
     def consumer_context(self, **options: Any) -> Any:
         """Do nothing. Celery's main process declares the queues, and passes them on through the control log."""
         return nullcontext()
@@ -152,6 +164,7 @@ class TaskConsumer(StrategyConsumerMixin):
             delivery.settle(delivery.get_error_outcome(self.runner.app, error))
         finally:
             self.delivery = None
+            self._last_copies = delivery.used_copies
             held_delivery.reset(token)
 
     def _apply_command(self, command: ControlCommand) -> None:

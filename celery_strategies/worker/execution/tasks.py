@@ -14,6 +14,7 @@ from inspect import unwrap
 from typing import Any
 
 from celery import Task
+from celery.exceptions import Ignore
 from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
 
@@ -35,7 +36,7 @@ def observe_task(task: Task) -> None:
     else:  # The app's own method may do the work itself, for example by running a coroutine.
         wrap_once(task_class, "__call__", _observe_function, task_class)
     wrap_once(task, "retry", _observe_retry)
-    wrap_once(task, "on_replace", _observe_replace)
+    wrap_once(task, "on_replace", _observe_replace, task)
     for feature in get_features():
         feature.prepare_task(task)
 
@@ -100,16 +101,22 @@ def _observe_retry(retry: Callable[..., object]) -> Callable[..., object]:
     return retry_with_cause
 
 
-def _observe_replace(on_replace: Callable[..., object]) -> Callable[..., object]:
-    """Return a ``Task.on_replace`` that does not publish the replacement of a cancelled job."""
+def _observe_replace(on_replace: Callable[..., object], task: Task) -> Callable[..., object]:
+    """Return a ``Task.on_replace`` that publishes no replacement for a cancelled job, and no second one for any."""
 
     def replace_unless_cancelled(*args: object, **kwargs: object) -> object:
         job = get_current_delivery()
-        if isinstance(job, TaskDelivery):
-            job.on_replace()
         token = is_replacing.set(True)
         try:
-            return on_replace(*args, **kwargs)
+            # A task that the job has applied is replaced in place, and is no part of the job's workflow.
+            if not isinstance(job, TaskDelivery) or task.request.is_eager:
+                return on_replace(*args, **kwargs)
+            job.on_replace()
+            try:
+                return on_replace(*args, **kwargs)
+            except Ignore:  # How Celery ends a job whose replacement it has published.
+                job.copies.note_replacement(task.request)
+                raise
         finally:
             is_replacing.reset(token)
 

@@ -162,10 +162,9 @@ class AsyncDelivery(CancellableDelivery):
         """Publish in a thread, since an outage of Redis would otherwise block the event loop."""
         return publish_off_loop(self.request.app, partial(super().publish_retry, publish))
 
-    def check_cancelled(self, *, will_publish: bool = False) -> CancelReason | None:
+    def check_cancelled(self, **options: bool) -> CancelReason | None:
         """Ask in a thread, for the same reason."""
-        check = partial(super().check_cancelled, will_publish=will_publish)
-        return call_off_loop(publisher_threads, check)
+        return call_off_loop(publisher_threads, partial(super().check_cancelled, **options))
 
     def run_coroutine(self, job: coroutines.CoroutineJob) -> object:
         """Start a coroutine and return its result. Both time limits cancel it; the hard one also stops waiting."""

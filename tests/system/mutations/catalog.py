@@ -325,14 +325,16 @@ LIFECYCLE_MUTATIONS = {
         "broker/lua/subqueues/revoke.lua", "cancelled_jobs.end_waiting(job)", "jobs.save(job)"
     ),
     "cancelled-job-fails-when-it-raises": Mutation(
-        "worker/execution/delivery.py", "self.check_cancelled() is CancelReason.CANCELLED", "False"
+        "worker/execution/delivery.py",
+        "self.check_cancelled(must_know=fails_workflow) is CancelReason.CANCELLED",
+        "False",
     ),
     "cancelled-job-fails-with-its-worker": Mutation(
         "broker/lua/finished/_failed_jobs.lua", "job.cancelled ~= nil", "false"
     ),
     "cancelled-job-retries": Mutation(
         "worker/execution/delivery.py",
-        "match self.check_cancelled(will_publish=True):",
+        "match self.check_cancelled(will_publish=True, must_know=bool(self.later_tasks)):",
         "match None:",
     ),
     "revoked-job-retries": Mutation(

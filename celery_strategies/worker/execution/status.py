@@ -1,0 +1,53 @@
+"""Ask Redis for the status of a running job, from the job's own thread."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
+from celery_strategies.broker.models import DeliveryTag, RunStatus
+from celery_strategies.broker.pool import StorePool
+from celery_strategies.broker.refusals import describe_refusal
+from celery_strategies.consumer.slot import RETRY_DELAY, Slot
+from celery_strategies.worker.execution.coroutines import event_loop
+from celery_strategies.worker.execution.shield import shielded
+
+
+@shielded
+def read_status(
+    stores: StorePool, tag: DeliveryTag, copies_id: str, will_publish: bool
+) -> RunStatus:
+    """Call ``Store.check_run``."""
+    with stores.acquire() as store:
+        check = partial(store.check_run, tag, copies_id, will_publish=will_publish)
+        was_open = store.connection.is_open()
+        try:
+            return check()
+        except ConnectionLost:
+            # A hosted Redis closes a connection that is idle during a long job.
+            if was_open:
+                return check()
+            raise
+
+
+def wait_for_status(
+    read: Callable[[], RunStatus], slot: Slot, on_wait: Callable[[float], None], must_wait: bool
+) -> RunStatus | None:
+    """Return the result of *read*, or None if Redis gives none.
+
+    With *must_wait*, outlast an outage, as the publish that follows would. *on_wait* gets the seconds of each attempt.
+    """
+    while True:
+        tried_at = time.monotonic()
+        try:
+            return read()
+        except REDIS_ERRORS as error:
+            is_outage = isinstance(error, ConnectionLost) or describe_refusal(error)
+            # A wait must neither hold up a shutdown, nor block the other jobs of an event loop.
+            if not (must_wait and is_outage) or slot.should_stop or event_loop.is_current():
+                return None
+            slot.on_redis_error(error)
+        on_wait(time.monotonic() - tried_at + RETRY_DELAY)
+        time.sleep(RETRY_DELAY)
