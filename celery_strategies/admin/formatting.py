@@ -13,6 +13,7 @@ from celery import Celery
 
 from celery_strategies.admin.models import CancelResult, Job, OperationResult
 from celery_strategies.admin.snapshot import Snapshot, Wait, get_percent
+from celery_strategies.broker.constants import HIDDEN_HEADER
 from celery_strategies.broker.models import INDEFINITELY, LimitId
 from celery_strategies.broker.models.messages import get_section
 from celery_strategies.broker.operations.audit import AuditEntry
@@ -157,6 +158,8 @@ def format_author(entry: AuditEntry | None) -> str:
 def format_call(job: Job) -> str | None:
     """Format a job's arguments as a call, such as ``sync(1, force=True)``. A producer's own text stays as it is."""
     headers = get_section(parse_envelope(job.stored.raw), "headers")
+    if HIDDEN_HEADER in headers:
+        return job.arguments
     args = re.fullmatch(r"[(\[](.*?),?[)\]]", str(headers.get("argsrepr")), re.DOTALL)
     kwargs = re.fullmatch(r"\{(.*)\}", str(headers.get("kwargsrepr")), re.DOTALL)
     if not (args and kwargs):

@@ -28,6 +28,7 @@ from celery_strategies.broker.models.messages import (
     parse_timestamp,
 )
 from celery_strategies.contrib.resumable.models import Checkpoint
+from celery_strategies.publishing.hidden_arguments import TEXT_OPTIONS, read_texts
 from celery_strategies.utils import is_number
 
 
@@ -71,7 +72,9 @@ def summarize_message(envelope: Envelope) -> MessageSummary:
     properties = get_section(envelope, "properties")
     # Task protocol 1 has the id only in the properties, and the task name only in the body.
     task_id = headers.get("id") or properties.get("correlation_id")
-    arguments = [str(headers[name]) for name in ("argsrepr", "kwargsrepr") if headers.get(name)]
+    # In a retry that a stock worker has published, only the mark still has the texts that hide the arguments.
+    headers = {**headers, **read_texts(headers)}
+    arguments = [str(headers[name]) for name in TEXT_OPTIONS if headers.get(name)]
     return MessageSummary(
         task=str(headers["task"]) if headers.get("task") else None,
         task_id=str(task_id) if task_id else None,

@@ -16,8 +16,10 @@ from typing import Any
 from uuid import UUID
 
 from celery_strategies.admin.snapshot import FINISHED_STATES, HISTORY_STATES, JobState
+from celery_strategies.broker.constants import HIDDEN_HEADER
 from celery_strategies.broker.models.ids import parse_name
-from celery_strategies.broker.operations.browse import StoredJob
+from celery_strategies.broker.models.messages import get_section
+from celery_strategies.broker.operations.browse import StoredJob, parse_envelope
 from celery_strategies.contrib.deduplication.models import UniqueMode
 from celery_strategies.utils import to_seconds
 
@@ -167,7 +169,8 @@ class Job:
     @property
     def has_hidden_arguments(self) -> bool:
         """Whether the arguments were not kept, or the producer has replaced them with a text of its own."""
-        return _find_gap(self.arguments or "") == "arguments hidden"
+        is_marked = HIDDEN_HEADER in get_section(parse_envelope(self.stored.raw), "headers")
+        return is_marked or _find_gap(self.arguments or "") == "arguments hidden"
 
     def has_expired(self, now: float) -> bool:
         """Return whether a worker would discard the job as expired. It does not once the job runs or has yielded.

@@ -51,6 +51,8 @@ INHERITED_HEADER = "fair_inherited"
 UNRESOLVED_HEADER = "fair_unresolved"
 #: The header of a job whose tenant or group may be one of its own positional arguments. No job inherits it.
 IN_DOUBT_HEADER = "fair_in_doubt"
+#: The header of a job with hidden arguments. It has the caller's ``argsrepr`` and ``kwargsrepr``, if those hide any.
+HIDDEN_HEADER = "x-strategies-hidden"
 #: The message property that counts how often operators have retried a job.
 OPERATOR_RETRIES_PROPERTY = "operator_retries"
 #: The message property of a retry whose job may have run twice. See ``worker/execution/copies.py``.

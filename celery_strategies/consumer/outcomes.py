@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from celery_strategies.broker.models import (
     DeliveryTag,
+    Disposal,
     ExceptionDetails,
     FailureCause,
     LimitId,
@@ -117,13 +118,12 @@ class Failed(Outcome):
     """The job has run, and Celery has recorded its failure. The message is kept, so that it can be retried."""
 
     error: ExceptionDetails
-    #: If False, the job is kept only to stop its ordered sequence, and cannot be retried.
-    with_arguments: bool = True
+    disposal: Disposal = Disposal.KEEP
 
     def write(self, store: Store, ending: Ending) -> None:
         tag = ending.tag
         entry = ending.stats_entry
-        store.keep_failed(tag, self.error, entry, with_arguments=self.with_arguments)
+        store.keep_failed(tag, self.error, entry, disposal=self.disposal)
 
 
 @dataclass

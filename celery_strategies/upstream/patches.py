@@ -93,7 +93,7 @@ class Patch(NamedTuple):
 
 PATCHES = {
     When.IMPORT: (
-        # Adds priority, tenant and group to each message. No public hook can both modify and abort a publish:
+        # Adds priority, tenant, group and other marks to a message. No public hook can both modify and abort a publish:
         # before_task_publish swallows exceptions, and Celery.amqp_cls is copied when an app is created.
         Patch(
             "celery.app.amqp:AMQP", "_create_task_sender", "upstream.patches:_wrap_sender_factory"
@@ -286,14 +286,19 @@ def _load(path: str) -> Any:
 
 def _wrap_sender_factory(create: Callable[[Any], TaskSender]) -> Callable[[Any], TaskSender]:
     """Return the method that creates an app's sender at its first publish."""
-    wrap = _load("publishing.sender:wrap_task_sender")
-    return lambda amqp: wrap(amqp.app, create(amqp))
+    return lambda amqp: _wrap_sender(amqp.app, create(amqp))
+
+
+def _wrap_sender(app: Celery, send: TaskSender) -> TaskSender:
+    """Return the sender that an app uses in place of Celery's."""
+    send = _load("publishing.hidden_arguments:mark_hidden_arguments")(send)
+    return _load("publishing.sender:wrap_task_sender")(app, send)
 
 
 def _wrap_existing_sender(app: Celery) -> None:
     """Make an app that has published before this package was imported use our sender from its next publish on."""
     send = app.amqp.send_task_message
-    get_sender = cache(lambda: _load("publishing.sender:wrap_task_sender")(app, send))
+    get_sender = cache(lambda: _wrap_sender(app, send))
 
     def send_task_message(*args: object, **kwargs: object) -> object:
         return get_sender()(*args, **kwargs)

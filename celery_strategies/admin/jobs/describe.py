@@ -177,6 +177,19 @@ def _describe_failure(failure: dict[str, Any], failed_at: float) -> JobFailure:
     return JobFailure(error, failure["reason"], traceback, failed_at, failure["started"])
 
 
+def explain_missing_arguments(job: Job) -> str | None:
+    """Return why a failed job has no arguments with which to run again, or None if it has them."""
+    failure = job.stored.record.fields.get("failure", {}) if job.stored.record else {}
+    if not failure.get("redacted"):
+        return None
+    if failure.get("hidden"):
+        return (
+            "kept without arguments, because argsrepr or kwargsrepr hides them. Publish the job again. "
+            "To retry such jobs in future, give the task whose arguments are hidden keep_failed=True"
+        )
+    return "kept without arguments, because of keep_failed=False. To retry such jobs in future, remove that option"
+
+
 def _describe_checkpoint(summary: MessageSummary, state: JobState) -> dict[str, Any]:
     """Return the fields of a job that come from its checkpoint."""
     if (checkpoint := summary.checkpoint) is None:

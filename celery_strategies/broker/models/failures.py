@@ -30,13 +30,15 @@ class FailureCause(Enum):
 
 
 class Disposal(Enum):
-    """What becomes of a failed job after Celery's failure path."""
+    """What becomes of a failed job once Celery's failure path no longer needs its message."""
 
     KEEP = "keep"
     #: The job has succeeded after all.
     DELETE = "delete"
     #: Because of ``keep_failed=False``. A record stays, without them, only if it has stopped its ordered sequence.
     DELETE_ARGUMENTS = "delete_arguments"
+    #: The caller has hidden the arguments. The job stays with its error, and with them only if it stops its sequence.
+    KEEP_ERROR = "keep_error"
 
 
 class PendingReport(NamedTuple):

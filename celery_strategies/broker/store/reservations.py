@@ -293,15 +293,12 @@ class ReservationOperations(BaseStore):
         error: ExceptionDetails,
         stats_entry: bytes = b"",
         *,
-        with_arguments: bool = True,
+        disposal: Disposal = Disposal.KEEP,
     ) -> bool:
-        """End the reservation of a job whose failure Celery has recorded, and keep its message as failed.
-
-        Unless *with_arguments* is set, only a job that stops its ordered sequence is kept, and only its name and id.
-        """
+        """End the reservation of a job whose failure Celery has recorded, and keep what *disposal* says."""
         name, reason, traceback = (text.encode(errors="backslashreplace") for text in error)
         arguments = (reason, FailureCause.REPORTED.value, 1, name, traceback, stats_entry)
-        return bool(self.run_script("fail_job", tag.encode(), *arguments, int(with_arguments)))
+        return bool(self.run_script("fail_job", tag.encode(), *arguments, disposal.value))
 
     def claim_report(
         self, queues: Iterable[str], claim_ms: int

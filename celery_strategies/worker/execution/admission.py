@@ -42,6 +42,7 @@ from celery_strategies.publishing.tenant import parse_tenant_name
 from celery_strategies.settings import LimitRule
 from celery_strategies.worker.execution.delivery import TaskDelivery
 from celery_strategies.worker.execution.requests import get_arguments
+from celery_strategies.worker.execution.secrets import scrub_error
 
 logger = get_logger(__name__)
 
@@ -135,7 +136,7 @@ def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | N
         try:
             delivery.limits = call.get_limits(args, kwargs, tenant and normalize_tenant(tenant))
         except LimitError as error:
-            return Aborted(str(error), FailureCause.ERROR)
+            return Aborted(scrub_error(delivery.message, str(error)), FailureCause.ERROR)
     limits = [*_get_pause(delivery, call), *delivery.limits, *delivery.extra_limits]
     # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
     is_needed = limits or delivery.reservation.throttled_by or delivery.resumes

@@ -25,6 +25,7 @@ from celery_strategies.broker.constants import DUE_AT_PROPERTY
 from celery_strategies.broker.models import (
     BACKOFF_SINCE_PROPERTY,
     CancelReason,
+    Disposal,
     FailureCause,
     LimitId,
     RequeueReason,
@@ -66,15 +67,16 @@ from celery_strategies.worker.execution.current import (
 from celery_strategies.worker.execution.failures import (
     EMBEDDED_FIELDS,
     capture_exception,
+    choose_disposal,
     describe_failure,
     drop_tracebacks,
     find_task_names,
     is_expected,
     record_events,
-    should_keep_failed,
 )
 from celery_strategies.worker.execution.hooks import RunHooks
 from celery_strategies.worker.execution.redaction import redact_repr
+from celery_strategies.worker.execution.secrets import Secrets, scrub_error
 from celery_strategies.worker.execution.states import CancelState, Progress, TraceResult
 from celery_strategies.worker.execution.status import read_status, wait_for_status
 
@@ -121,7 +123,9 @@ class TaskDelivery(Delivery):
     expires: str | None = None
     #: The tasks of the job's next steps, callbacks and errbacks.
     later_tasks: Collection[str] = ()
-    _should_keep_failed = True
+    #: The arguments that the caller has hidden, and what is kept of the job if it fails.
+    secrets: Secrets
+    _disposal = Disposal.KEEP
 
     # Set while the job runs
 
@@ -199,7 +203,7 @@ class TaskDelivery(Delivery):
         return bool(self.limits and self.real_costs) and self.real_costs != self.sent_costs
 
     def note_signatures(self, private_tasks: set[str]) -> None:
-        """Note which tasks the body names, for the end of the job. Call this before the run.
+        """Note which tasks the body names and what it hides, for the end of the job. Call this before the run.
 
         The task and Celery's tracer may change the decoded body. Decoding it again would run the app's code, which
         can fail by then: for example, the job may have deleted a row that the decoder reads.
@@ -208,9 +212,9 @@ class TaskDelivery(Delivery):
         embed = body if isinstance(body, dict) else body[2]
         if isinstance(embed, dict) and any(map(embed.get, EMBEDDED_FIELDS)):
             self.later_tasks = set(find_task_names([embed.get(name) for name in EMBEDDED_FIELDS]))
-        self._should_keep_failed = should_keep_failed(
-            self.request.task, self.message, private_tasks
-        )
+        self.secrets = Secrets(self.message, has_signatures=bool(self.later_tasks))
+        task = self.request.task
+        self._disposal = choose_disposal(task, self.message, private_tasks, self.secrets)
 
     # Running the job
 
@@ -474,10 +478,10 @@ class TaskDelivery(Delivery):
         # Task.retry() raises such a Reject if it cannot publish, on which Celery drops the message.
         reason = vars(error).get("reason") if isinstance(error, Reject) else None
         if isinstance(reason, Exception) and (
-            not upstream.REPORTS_REJECT or self._should_keep_failed
+            not upstream.REPORTS_REJECT or self._disposal is Disposal.KEEP
         ):
-            text = truncate_line(redact_repr(request.task, reason))
-            traceback = describe_failure(request.task, result.value).traceback
+            text = truncate_line(self.secrets.scrub(redact_repr(request.task, reason)))
+            traceback = describe_failure(request.task, result.value, self.secrets).traceback
             cause = FailureCause.REPORTED if upstream.REPORTS_REJECT else FailureCause.ERROR
             self.settle(Aborted(f"rejected: {text}", cause, traceback))
         elif is_retry or error is None or isinstance(error, Ignore):
@@ -526,8 +530,8 @@ class TaskDelivery(Delivery):
             self.count_as("retried", self.request.type)
         elif self.is_acked:
             self.count_as("failed", self.request.type)
-            details = describe_failure(self.request.task, info, self.raised)
-            self.settle(Failed(details, self._should_keep_failed))
+            details = describe_failure(self.request.task, info, self.secrets, self.raised)
+            self.settle(Failed(details, self._disposal))
 
     def get_error_outcome(self, app: Celery, error: Exception) -> Outcome:
         """Return the outcome after Celery's own code, or the result backend, has raised."""
@@ -539,7 +543,7 @@ class TaskDelivery(Delivery):
             return Requeued(RequeueReason.CRASHED)  # Celery leaves the message to be redelivered.
         prefix = "cannot record the outcome: " if has_started else ""
         text = redact_repr(self.request.task if has_started else app, error)
-        return Aborted(prefix + truncate_line(text), FailureCause.ERROR)
+        return Aborted(prefix + truncate_line(scrub_error(self.message, text)), FailureCause.ERROR)
 
     def _build_backoff(self, backoff: Backoff) -> BackedOff:
         """Return the outcome that suspends the limits which an exception names, and puts the job back."""

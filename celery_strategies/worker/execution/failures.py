@@ -22,7 +22,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 from kombu.utils.encoding import safe_str
 
-from celery_strategies.broker.constants import OPERATOR_RETRIES_PROPERTY
+from celery_strategies.broker.constants import HIDDEN_HEADER, OPERATOR_RETRIES_PROPERTY
 from celery_strategies.broker.large_writes import MAX_REJECTIONS, TooLargeError
 from celery_strategies.broker.models import (
     Disposal,
@@ -33,6 +33,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.consumer.delivery import build_message
 from celery_strategies.errors import StrategiesError, truncate_line
+from celery_strategies.publishing.hidden_arguments import find_signatures
 from celery_strategies.upstream.app import stores_results
 from celery_strategies.worker.execution.redaction import (
     get_message,
@@ -40,6 +41,7 @@ from celery_strategies.worker.execution.redaction import (
     redact_traceback,
 )
 from celery_strategies.worker.execution.requests import to_protocol_2, verify_body
+from celery_strategies.worker.execution.secrets import Secrets
 
 logger = get_logger(__name__)
 
@@ -93,12 +95,12 @@ def drop_tracebacks(*errors: BaseException | None) -> None:
 
 
 def describe_failure(
-    task: Task, info: ExceptionInfo, original: BaseException | None = None
+    task: Task, info: ExceptionInfo, secrets: Secrets, original: BaseException | None = None
 ) -> ExceptionDetails:
     """Return the name, message and traceback with which a failed job is kept. Long texts lose their middle.
 
     *original* is the exception that the task has raised, if known. What the task's result backend would hide is left
-    out.
+    out, and so are the job's *secrets*.
     """
     error = unwrap_exception(info) if original is None else original
     name = type(error).__name__
@@ -111,7 +113,9 @@ def describe_failure(
         message = redacted
         traceback = redact_traceback(task, error, info.tb)
     return ExceptionDetails(
-        name, _shorten(message, MAX_REASON_LENGTH), _shorten(traceback, MAX_TRACEBACK_LENGTH)
+        name,
+        _shorten(secrets.scrub(message), MAX_REASON_LENGTH),
+        _shorten(secrets.scrub(traceback), MAX_TRACEBACK_LENGTH),
     )
 
 
@@ -145,13 +149,13 @@ def is_expected(task: Task, error: BaseException) -> bool:
     return bool(task.throws) and isinstance(error, task.throws) and not isinstance(error, Reject)
 
 
-def describe_retry(task: Task, error: BaseException) -> str:
+def describe_retry(task: Task, error: BaseException, secrets: Secrets) -> str:
     """Return the line that a retry carries about its cause. It has no message if the task's failures are private."""
     name = type(error).__name__
     if getattr(task, "keep_failed", True):
         with suppress(Exception):  # From the exception's own __str__.
             redacted = redact_message(task, error, str(error))
-            message = error if redacted is None else redacted
+            message = secrets.scrub(str(error) if redacted is None else redacted)
             return truncate_line(f"{name}: {message}".removesuffix(": "))
     return name
 
@@ -163,32 +167,41 @@ def get_private_tasks(app: Celery) -> set[str]:
     }
 
 
-def should_keep_failed(task: Task, message: Message, private_tasks: set[str]) -> bool:
-    """Return whether a job is kept after it has run and failed.
+def choose_disposal(
+    task: Task, message: Message, private_tasks: set[str], secrets: Secrets
+) -> Disposal:
+    """Return what is kept of a job that has run and failed.
 
-    It is not if its task has ``keep_failed=False``, or if its verified *message* has a signature of one of the
+    Nothing is if its task has ``keep_failed=False``, or if its verified *message* has a signature of one of the
     *private_tasks*, which have that option. A later step of a chain is one example: its arguments are in the message of
     each step before it.
 
     Call this before the job runs, or with another copy of its message. A run may change the decoded body.
     """
-    if not getattr(task, "keep_failed", True):
-        return False
-    return not private_tasks or private_tasks.isdisjoint(find_task_names(message.payload))
+    if not getattr(task, "keep_failed", True) or (
+        private_tasks and not private_tasks.isdisjoint(find_task_names(message.payload))
+    ):
+        return Disposal.DELETE_ARGUMENTS
+    return _keep_unless_hidden(task.app, task.name, secrets)
+
+
+def _keep_unless_hidden(app: Celery, name: str, secrets: Secrets) -> Disposal:
+    """Keep a job's hidden arguments only if each task that they belong to says ``keep_failed=True``."""
+    owners = secrets.later_tasks | {name} if secrets.texts else secrets.later_tasks
+    is_allowed = all(getattr(app.tasks.get(owner), "keep_failed", False) for owner in owners)
+    return Disposal.KEEP if is_allowed else Disposal.KEEP_ERROR
+
+
+def _is_marked(raw_message: bytes) -> bool:
+    """Return whether the producer has marked the arguments of a message as hidden. Its body may be undecodable."""
+    with suppress(Exception):  # The message may be malformed in any way.
+        return HIDDEN_HEADER in decode_envelope(raw_message)["headers"]
+    return False
 
 
 def find_task_names(payload: Any) -> Iterator[str]:
     """Yield the task of each signature in a message's body, however deeply it is nested."""
-    pending = [payload]
-    seen = set()
-    while pending:
-        value = pending.pop()
-        # Not isinstance(), which would evaluate a lazy object, and so run the app's code.
-        if issubclass(type(value), (dict, list, tuple)) and id(value) not in seen:
-            seen.add(id(value))  # A pickled body may contain itself.
-            pending.extend(value.values() if isinstance(value, dict) else value)
-            if isinstance(value, dict) and issubclass(type(value.get("task")), str):
-                yield value["task"]
+    return (signature["task"] for signature in find_signatures(payload))
 
 
 def report_failure(
@@ -200,15 +213,14 @@ def report_failure(
         Exception: Whatever the result backend raises, or the broker when an errback is published.
     """
     if (verified := read_request(app, report.message)) is None:
-        return Disposal.KEEP
+        return Disposal.KEEP_ERROR if _is_marked(report.message) else Disposal.KEEP
     message, request = verified
     task = app.tasks.get(request.task)
-    is_sensitive = (
-        task is not None
-        and report.started
-        and not should_keep_failed(task, message, get_private_tasks(app))
+    disposal = (
+        choose_disposal(task, message, get_private_tasks(app), Secrets(message))
+        if task is not None and report.started
+        else _keep_unless_hidden(app, request.task, Secrets(message))
     )
-    disposal = Disposal.DELETE_ARGUMENTS if is_sensitive else Disposal.KEEP
     backend: Any = (task or app).backend
     state = backend.get_state(request.id) if stores_results(backend) else states.PENDING
     has_result = state in states.READY_STATES
@@ -234,7 +246,7 @@ def report_failure(
         and state == states.FAILURE
         and not has_dependents
     ):
-        return Disposal.KEEP  # Celery has stored this failure itself, but it tells no other task.
+        return disposal  # Celery has stored this failure itself, but it tells no other task.
 
     error = _build_exception(report, request.task)
     store_result = not task or not request.ignore_result or task.store_errors_even_if_ignored

@@ -84,13 +84,14 @@ def _annotate_retry(delivery: TaskDelivery, name: str, options: dict[str, Any]) 
     # chord_unlock retries until the chord's members have run, and those may be behind it in its sequence.
     sequence_id = None if name == "celery.chord_unlock" else delivery.reservation.sequence_id
     options = {**options, "headers": with_sequence_header(options.get("headers"), sequence_id)}
+    task = delivery.request.task
     cause = get_retry_cause()
     earlier_runs = EarlierRuns.read(delivery.envelope).add(
         started_at=delivery.reservation.tag.fetched_at,
         duration=delivery.run_time - delivery.earlier_run_time,
         worker=delivery.context.info.name,
         outcome=RunOutcome.RETRIED,
-        error=None if cause is None else describe_retry(delivery.request.task, cause),
+        error=None if cause is None else describe_retry(task, cause, delivery.secrets),
     )
     return (
         options
@@ -158,8 +159,10 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
                 return None
             return send_task(name, *args, **{**options, **inherited})
         options = _annotate_retry(delivery, name, options)
+        task_args, task_kwargs = _select_arguments(*args, **options)
+        if mark := delivery.secrets.get_retry_headers(task_args, task_kwargs):
+            options["headers"] = {**(options["headers"] or {}), **mark}
         if is_same_task := name == delivery.request.type:
-            task_args, task_kwargs = _select_arguments(*args, **options)
             options.update(delivery.hooks.get_retry_properties(task_args, task_kwargs))
 
         def send_retry() -> object:

@@ -45,14 +45,15 @@ from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.execution.cancellation import call_after_return, end_later_steps
 from celery_strategies.worker.execution.failures import (
     capture_exception,
+    choose_disposal,
     describe_failure,
     get_private_tasks,
     record_events,
-    should_keep_failed,
 )
 from celery_strategies.worker.execution.overrides import lost_job_properties
 from celery_strategies.worker.execution.redaction import redact_repr
 from celery_strategies.worker.execution.requests import DetachedJob, decode_leniently
+from celery_strategies.worker.execution.secrets import Secrets
 from celery_strategies.worker.pools.base import SlotPool, is_revoking
 from celery_strategies.worker.pools.child import Child
 from celery_strategies.worker.pools.process_slot import ChildConfig, SlotWorker
@@ -326,7 +327,8 @@ class ProcessPool(SlotPool[Child]):
         elif "task-failed" in events:
             child.state.stats_entry = encode_stats_entry("failed", request.type, run_time)
             # The traceback would show only the main process.
-            job.failure = describe_failure(request.task, info)._replace(traceback="")
+            details = describe_failure(request.task, info, Secrets(request.message))
+            job.failure = details._replace(traceback="")
 
     def _report_termination(self, child: Child, request: Request) -> None:
         """Tell a request that its child has died after a signal from the main process."""
@@ -347,7 +349,7 @@ class ProcessPool(SlotPool[Child]):
         return None
 
     def _read_properties(self, child: Child, request: Request) -> dict[str, object]:
-        """Return what the retry of a dead child's job inherits, if Celery may retry it: its runs and its state."""
+        """Return what the retry of a dead child's job inherits, if Celery may retry it: its runs, state and texts."""
         if not getattr(request.task, "retry_on_worker_lost", False):
             return {}
         tag = DeliveryTag(self.context.worker_id, child.index, child.job_id)
@@ -363,7 +365,7 @@ class ProcessPool(SlotPool[Child]):
         runs = EarlierRuns.read(envelope).add(
             tag.fetched_at, run_time, self.context.info.name, RunOutcome.CRASHED
         )
-        saved: dict[str, object] = {}
+        saved: dict[str, object] = {**Secrets(request.message).texts}
         for feature in get_features():
             saved.update(feature.get_lost_job_properties(envelope))
         return {**saved, **inherit_workflow(envelope, is_retry=True), **runs.as_properties()}
@@ -404,13 +406,10 @@ class ProcessPool(SlotPool[Child]):
         elif not job.request.acknowledged:
             super().on_job_lost(tag)
         elif job.failure:
+            message = job.request.message
             private_tasks = get_private_tasks(self.app)
-            with_arguments = should_keep_failed(
-                job.request.task, job.request.message, private_tasks
-            )
-            store.keep_failed(
-                tag, job.failure, child.state.stats_entry, with_arguments=with_arguments
-            )
+            disposal = choose_disposal(job.request.task, message, private_tasks, Secrets(message))
+            store.keep_failed(tag, job.failure, child.state.stats_entry, disposal=disposal)
         else:
             store.ack(tag, stats_entry=child.state.stats_entry)
 

@@ -12,15 +12,12 @@ def test_argsrepr_hides_the_arguments_of_a_job(app, command):
     assert "hunter2" not in output
 
 
-def test_a_retry_needs_its_own_argsrepr(app, make_worker):
+def test_a_retry_inherits_the_argsrepr(app, make_worker):
     @app.task(bind=True, shared=False)
-    def log_in(self, password, options):
-        raise self.retry(countdown=60, **options)
+    def log_in(self, password):
+        raise self.retry(countdown=60)
 
-    hidden = {"argsrepr": "(hidden)"}
-    log_in.apply_async(["hunter2", {}], task_id="once", **hidden)
-    log_in.apply_async(["hunter2", hidden], task_id="twice", **hidden)
+    log_in.apply_async(["hunter2"], task_id="a", argsrepr="(hidden)")
     make_worker().drain()
     with Client(app) as client:
-        assert "hunter2" in client.get_job("once").arguments
-        assert "hunter2" not in client.get_job("twice").arguments
+        assert client.get_job("a").arguments == "(hidden) {}"

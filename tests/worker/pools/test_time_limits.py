@@ -39,3 +39,11 @@ def count_members(app):
     client = app.backend.client
     [key] = client.keys("celery-taskset-meta-*.j")
     return client.zcard(key)
+
+
+def test_a_job_that_times_out_does_not_keep_its_hidden_arguments(app, shared_worker):
+    app.send_task("hang", ["hunter2"], task_id="hidden", argsrepr="(secret)")
+    wait_for_failure(app, "hidden")
+    with Client(app) as client:
+        assert client.get_job("hidden").failure.error == "TimeLimitExceeded"
+        assert client.retry("hidden").changed == 0

@@ -20,5 +20,5 @@ def errback(request, error, traceback, name):
 
 
 @app.task(name="hang", time_limit=1, ignore_result=False)
-def hang():
+def hang(*_):
     time.sleep(60)

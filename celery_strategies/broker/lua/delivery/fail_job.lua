@@ -1,7 +1,7 @@
 -- End a reservation and keep its job as failed.
 -- ARGV: prefix, delivery tag, reason, cause (FailureCause in `models`), started (0 or 1), then optionally: name of
---   the exception, traceback, stats entry (see _stats.lua), may keep the arguments (0 or 1, by default 1). With 0, the
---   job is kept only if it stops its ordered sequence, and then redacted
+--   the exception, traceback, stats entry (see _stats.lua), what is kept of the job (Disposal in `models`, by default
+--   everything)
 -- Returns: {queue, reason}; 1 if the job is not kept; 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local failed_jobs = require('failed_jobs')
@@ -16,13 +16,14 @@ local started = ARGV[5] == '1'
 if not reservation then
   return 0
 end
-local may_keep = ARGV[9] ~= '0'
+local may_keep = ARGV[9] ~= models.Disposal.DELETE_ARGUMENTS
 local is_cancelled = reservation.cancelled == models.CancelReason.CANCELLED
 local is_kept = may_keep or is_cancelled or subqueues.stops_at_failure(reservation)
 local job = is_kept and reservations.get_job(reservation)
 if job then
   local failure = { reason = reason, cause = ARGV[4], started = started, error = ARGV[6], traceback = ARGV[7] }
   failure.redacted = not may_keep or nil
+  failure.hidden = ARGV[9] == models.Disposal.KEEP_ERROR and not subqueues.stops_at_failure(reservation) or nil
   failed_jobs.add(reservation, job, failure, ARGV[8])
 else
   reservations.end_job(reservation)

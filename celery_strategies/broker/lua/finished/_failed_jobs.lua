@@ -2,7 +2,8 @@
 --   reason, cause (FailureCause in `models`), started, and optionally error and traceback
 --   is_lost   true if the job's worker has lost its lease
 --   stops     true if the job has stopped its ordered sequence. Such a job is never dropped.
---   redacted  true if it was kept only for that, without its arguments
+--   redacted  true if it is kept without its arguments, and so cannot be retried
+--   hidden    true if that is because its caller has hidden them. Otherwise it is kept only to stop its sequence.
 local budget = require('budget')
 local cancelled_jobs = require_lazily('cancelled_jobs')
 local finished = require('finished')
@@ -34,6 +35,18 @@ local function redact(job)
   failure.reason = 'kept without its arguments, because of keep_failed=False'
   failure.traceback = nil
   failure.redacted = true
+end
+
+-- Delete the arguments that a job's caller has hidden, and what the job has saved. Its error stays, without them.
+local function drop_hidden(job)
+  local failure = job.failure
+  hooks.notify('on_deleted', job)
+  local names = { 'task', 'root_id', 'parent_id', 'group', 'retries', 'argsrepr', 'kwargsrepr', 'shadow' }
+  names[#names + 1] = job.tenant_header
+  local size = finished.strip(job, messages.decode(jobs.get_message(job)), names)
+  job.size = size + #failure.reason + #(failure.traceback or '')
+  failure.redacted = true
+  failure.hidden = true
 end
 
 -- Delete a job whose arguments must not be kept. If it has stopped its sequence, delete only those.
@@ -69,6 +82,15 @@ function failed_jobs.end_report(job)
   else
     jobs.delete(job.ref)
   end
+end
+
+-- Like end_report(), for a failed job with hidden arguments. One that has stopped its sequence needs them to go on.
+function failed_jobs.keep_error(job)
+  if not job.failure.stops and not job.failure.redacted then
+    require('retention').set_kind(job, nil) -- It may count the job's old size.
+    drop_hidden(job)
+  end
+  failed_jobs.keep(job, true)
 end
 
 -- Give up on the reports of a batch of a queue's failed and cancelled jobs. Returns whether there were any.
@@ -126,6 +148,8 @@ function failed_jobs.add(reservation, job, failure, stats_entry)
   runs.set_run_time(job, stats_entry)
   if failure.redacted then
     redact(job)
+  elseif failure.hidden then
+    drop_hidden(job)
   end
   jobs.file(job, models.RecordState.FAILED, clock.precise_ms)
   superseded.watch(job)

@@ -91,8 +91,11 @@ end
 -- named headers. Returns the job's new size.
 function finished.strip(job, envelope, names)
   local headers = { id = jobs.get_id(job) }
+  local texts = envelope.headers[constants.HIDDEN_HEADER]
+  headers[constants.HIDDEN_HEADER] = texts and true
   for _, name in ipairs(names) do
-    local value = envelope.headers[name]
+    -- In a retry that a stock worker has published, only the mark still has the texts that hide the arguments.
+    local value = type(texts) == 'table' and texts[name] or envelope.headers[name]
     if type(value) == 'string' then
       -- Like Celery's own, these dots tell a search that something is missing.
       headers[name] = #value > MAX_HEADER_BYTES and require('text').cut(value, MAX_HEADER_BYTES - 3) .. '...' or value

@@ -17,6 +17,8 @@ elseif ARGV[4] == models.Disposal.DELETE then
   finished.delete(job)
 elseif ARGV[4] == models.Disposal.DELETE_ARGUMENTS then
   failed_jobs.remove_arguments(job)
+elseif ARGV[4] == models.Disposal.KEEP_ERROR then
+  failed_jobs.keep_error(job)
 else
   failed_jobs.end_report(job)
 end

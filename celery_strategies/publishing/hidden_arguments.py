@@ -1,0 +1,145 @@
+"""Mark the jobs whose caller hides their arguments with ``argsrepr`` or ``kwargsrepr``.
+
+Those options are Celery's only way to say that arguments are sensitive, but it drops them in a retry. So the caller's
+texts also go into a header, which every retry keeps, even on a stock worker. ``worker/execution/secrets.py`` reads it.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from ast import literal_eval
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pprint import pformat
+from typing import Any
+
+from celery.utils.saferepr import saferepr
+from kombu.utils.json import dumps
+
+from celery_strategies.broker.constants import HIDDEN_HEADER
+from celery_strategies.upstream.app import TaskSender
+
+#: The options that replace the text of a call's ``args`` and of its ``kwargs``.
+TEXT_OPTIONS = ("argsrepr", "kwargsrepr")
+#: Stands for arguments for which the caller has given no text.
+HIDDEN = "(hidden)"
+
+
+def mark_hidden_arguments(send: TaskSender) -> TaskSender:
+    """Return a task sender that adds the header, and gives a retry the texts of its job."""
+
+    def send_marked(producer: Any, name: str, message: Any, *rest: Any, **options: Any) -> object:
+        is_protocol_1 = isinstance(message.body, dict)
+        fields = message.body if is_protocol_1 else message.headers
+        args, kwargs = (fields["args"], fields["kwargs"]) if is_protocol_1 else message.body[:2]
+        texts = find_hidden_texts(args, kwargs, options)
+        if texts or HIDDEN_HEADER in (options.get("headers") or ()):
+            headers = options["headers"] = dict(options.get("headers") or {})
+            inherited = read_texts(headers)
+            # A task may pass its own headers on to a job with other arguments.
+            headers.pop(HIDDEN_HEADER, None)
+            if fields.get("retries"):
+                texts |= {key: text for key, text in inherited.items() if options.get(key) is None}
+            if texts:
+                headers[HIDDEN_HEADER] = texts
+                _show_texts(message, texts)
+        for option in TEXT_OPTIONS:
+            if option not in texts:
+                # Celery would copy it to the properties, and a worker would judge it again by the decoded arguments.
+                options.pop(option, None)
+        return send(producer, name, message, *rest, **options)
+
+    return send_marked
+
+
+def _show_texts(message: Any, texts: Mapping[str, str]) -> None:
+    """Put texts in place of those that Celery has built for logs and events."""
+    for option, text in texts.items():
+        if option in message.headers:
+            message.headers[option] = text
+        if message.sent_event:
+            message.sent_event[option.removesuffix("repr")] = text
+
+
+def read_texts(headers: Mapping[str, object]) -> dict[str, str]:
+    """Return the texts in a job's mark, by their option."""
+    mark = headers.get(HIDDEN_HEADER)
+    if not isinstance(mark, Mapping):
+        return {}
+    return {option: str(mark[option]) for option in TEXT_OPTIONS if option in mark}
+
+
+def find_hidden_texts(args: Any, kwargs: Any, options: Mapping[str, Any]) -> dict[str, str]:
+    """Return the texts that hide a call's arguments, by their option.
+
+    A text that is the ``repr`` or the JSON of its arguments hides nothing: apps pass one to get more than Celery shows.
+    A signature among the arguments hides them if it hides its own, as a chord's body does in the job that polls for it.
+    """
+    texts = {}
+    for option, value in zip(TEXT_OPTIONS, (args, kwargs), strict=True):
+        if (text := options.get(option)) is not None:
+            if (args or kwargs) and not _is_text_of(text, value):
+                texts[option] = str(text)
+        elif value and _has_hidden_signature(value):
+            texts[option] = HIDDEN
+    return texts
+
+
+def _has_hidden_signature(arguments: Any) -> bool:
+    """Return whether one of a call's ``args`` or ``kwargs`` is a signature in which arguments are hidden."""
+    for value in arguments.values() if isinstance(arguments, Mapping) else arguments:
+        is_signature = issubclass(type(value), dict) and "task" in value and "options" in value
+        if is_signature and any(map(find_signature_texts, find_signatures(value))):
+            return True
+    return False
+
+
+def find_signature_texts(signature: Mapping[str, Any]) -> dict[str, str]:
+    """Return the texts that a signature has to hide its own arguments."""
+    options = signature.get("options")
+    if not isinstance(options, dict) or all(options.get(name) is None for name in TEXT_OPTIONS):
+        return {}
+    texts = find_hidden_texts(signature.get("args") or (), signature.get("kwargs") or {}, options)
+    return {option: text for option, text in texts.items() if options.get(option) is not None}
+
+
+def find_signatures(payload: Any) -> Iterator[dict[str, Any]]:
+    """Yield each signature in a message's body, however deeply it is nested."""
+    for value in walk(payload):
+        if issubclass(type(value), dict) and issubclass(type(value.get("task")), str):
+            yield value
+
+
+def walk(payload: Any) -> Iterator[Any]:
+    """Yield a value, and everything in its dicts, lists and tuples, the outer ones first."""
+    pending = [payload]
+    seen = set()
+    for value in pending:
+        # Not isinstance(), which would evaluate a lazy object, and so run the app's code.
+        if not issubclass(type(value), (dict, list, tuple)):
+            yield value
+        elif id(value) not in seen:
+            seen.add(id(value))  # A pickled body may contain itself.
+            pending.extend(value.values() if isinstance(value, dict) else value)
+            yield value
+
+
+def _is_text_of(text: object, value: Any) -> bool:
+    """Return whether a text is the ``repr`` or the JSON of a value, in any layout."""
+    # The arguments are the app's objects, and the text may be anything. In doubt, they are hidden.
+    with suppress(Exception):
+        shown = _normalize(str(text))
+        if any(shown == _normalize(write(value)) for write in (repr, saferepr, pformat)):
+            return True
+    for parse in (json.loads, literal_eval):
+        for encode in (dumps, lambda data: json.dumps(data, default=str)):
+            with suppress(Exception):
+                if json.loads(encode(parse(str(text)))) == json.loads(encode(value)):
+                    return True
+    return False
+
+
+def _normalize(text: str) -> str:
+    """Return a ``repr`` without its layout, and with lists for tuples, as JSON has them."""
+    return re.sub(r"\s|,(?=\))", "", text).replace("(", "[").replace(")", "]")

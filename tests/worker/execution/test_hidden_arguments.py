@@ -1,0 +1,290 @@
+"""Arguments that a caller hides with ``argsrepr`` or ``kwargsrepr`` are neither shown nor kept."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from datetime import date
+from http import HTTPStatus
+from pprint import pformat
+
+import pytest
+
+from celery_strategies import Client, limit
+from celery_strategies.broker.constants import HIDDEN_HEADER
+from tests.support.waiting import sleep
+
+SECRET = "hunter2"
+HIDE = {"task_id": "a", "argsrepr": "(secret)"}
+
+
+@pytest.fixture
+def client(app):
+    with Client(app) as client:
+        yield client
+
+
+@pytest.fixture
+def log_in(app):
+    """Return a function that declares a task with these options. The task ends as its last argument says."""
+
+    def declare(**options):
+        @app.task(name="log_in", bind=True, shared=False, **options)
+        def log_in(task, password=None, ending="fail", **_):
+            match ending:
+                case "retry":
+                    raise task.retry(countdown=60)
+                case "move":
+                    raise task.retry((), {"password": password}, countdown=60)
+                case "next page":
+                    raise task.retry(kwargs={"ending": "retry", "page": 2}, countdown=60)
+                case "quote":
+                    raise KeyError(f"{'x' * 238} {password} is wrong {'x' * 1000}")
+                case "hang":
+                    sleep(60)
+                case "succeed":
+                    return password
+            raise OSError("the directory is down")
+
+        return log_in
+
+    return declare
+
+
+def find_secret(redis):
+    """Return the references of the jobs whose record or message has the secret."""
+    found = []
+    for name in ("records", "messages"):
+        for reference, value in redis.client.hscan_iter(f"strategies:{name}"):
+            body = json.loads(value).get("body") if value.startswith("{") else None
+            if SECRET in value or "aHVudGVyM" in value or SECRET.encode() in b64decode(body or ""):
+                found.append(reference)
+    return found
+
+
+def assert_kept_without_arguments(client, redis, error):
+    job = client.get_job("a")
+    assert (job.failure.error, job.has_hidden_arguments) == (error, True)
+    assert json.loads(job.stored.raw)["body"] == ""
+    assert find_secret(redis) == []
+    assert client.retry("a").changed == 0
+    return job
+
+
+def remove_mark(redis):
+    """Make the waiting message one of a producer that hasn't loaded the package."""
+    message = json.loads(redis.client.lpop("jobs"))
+    del message["headers"][HIDDEN_HEADER]
+    redis.client.lpush("jobs", json.dumps(message))
+
+
+@pytest.mark.parametrize("has_package", [True, False])
+def test_a_failed_job_is_kept_with_its_error_alone(redis, client, make_worker, log_in, has_package):
+    log_in().apply_async([SECRET], **HIDE)
+    if not has_package:
+        remove_mark(redis)
+    make_worker().drain()
+    job = client.get_job("a")
+    assert (job.task, job.arguments) == ("log_in", "(secret) {}")
+    assert job.failure.reason == "the directory is down"
+    assert job.failure.traceback.endswith("OSError: the directory is down\n")
+    assert json.loads(job.stored.raw)["body"] == ""
+    assert client.retry("a").changed == 0
+    assert client.delete("a").changed == 1
+    assert not redis.client.keys("strategies:kept_bytes:*")
+
+
+@pytest.mark.parametrize("has_package", [True, False])
+def test_every_retry_keeps_the_text(redis, clock, client, make_worker, log_in, has_package):
+    log_in(max_retries=2).apply_async([SECRET], {"ending": "retry"}, **HIDE)
+    if not has_package:
+        remove_mark(redis)
+    worker = make_worker()
+    for _ in range(2):
+        worker.drain()
+        assert client.get_job("a").arguments == "(secret) {'ending': 'retry'}"
+        clock.advance(61)
+    worker.drain()
+    job = assert_kept_without_arguments(client, redis, "MaxRetriesExceededError")
+    assert job.failure.reason == "Can't retry log_in[a] args:(hidden)"
+    assert len(job.runs) == 3
+
+
+@pytest.mark.parametrize(
+    ("ending", "shown"),
+    [("next page", "(secret) {'ending': 'retry', 'page': 2}"), ("move", "(secret) (hidden)")],
+)
+def test_a_retry_shows_its_new_arguments_unless_they_were_hidden(
+    client, make_worker, log_in, ending, shown
+):
+    log_in().apply_async([SECRET], {"ending": ending}, **HIDE)
+    make_worker().drain()
+    assert client.get_job("a").arguments == shown
+
+
+def test_a_stock_workers_retry_stays_hidden_also_in_the_history(
+    redis, client, command, make_worker, log_in
+):
+    log_in().apply_async([SECRET, "succeed"], **HIDE)
+    message = json.loads(redis.client.lpop("jobs"))
+    message["headers"]["argsrepr"] = repr((SECRET, "succeed"))
+    redis.client.lpush("jobs", json.dumps(message))
+    assert SECRET not in command("jobs list --json") + command("jobs list") + command("explain a")
+    make_worker(strategies_history=10).drain()
+    job = client.get_job("a")
+    assert (job.state.value, job.arguments) == ("succeeded", "(secret) {}")
+    assert find_secret(redis) == []
+
+
+def test_a_text_that_looks_like_arguments_hides_the_return_value(client, make_worker, log_in):
+    log_in().apply_async([SECRET, "succeed"], task_id="a", argsrepr="('***', 'succeed')")
+    make_worker(strategies_history=10).drain()
+    assert client.get_job("a").has_hidden_arguments
+
+
+def test_an_error_that_quotes_an_argument_loses_it_before_it_is_shortened(
+    redis, client, make_worker, log_in
+):
+    task = log_in(autoretry_for=[KeyError], max_retries=1, default_retry_delay=0)
+    task.apply_async([SECRET], {"ending": "quote"}, **HIDE)
+    make_worker().drain()
+    job = assert_kept_without_arguments(client, redis, "KeyError")
+    assert "x (hidden) " in job.failure.reason
+    assert "hunt" not in repr((job.failure, job.runs))
+
+
+def test_pydantics_error_has_no_part_of_an_argument(app, redis, client, make_worker):
+    pydantic = pytest.importorskip("pydantic")
+
+    class Login(pydantic.BaseModel):
+        user: str
+
+    @app.task(shared=False)
+    def validate(login):
+        Login.model_validate(login)
+
+    validate.apply_async([{"password": SECRET * 20}], **HIDE)
+    make_worker().drain()
+    job = assert_kept_without_arguments(client, redis, "ValidationError")
+    assert "Field required [type=missing, input_value=(hidden), " in job.failure.reason
+
+
+def test_keep_failed_keeps_the_arguments_and_shows_none(client, command, make_worker, log_in):
+    log_in(keep_failed=True, max_retries=0).apply_async([SECRET, "retry"], **HIDE)
+    make_worker().drain()
+    assert SECRET not in command("explain a") + command("jobs failures --json")
+    assert client.retry("a").changed == 1
+
+
+def test_a_job_that_stops_its_sequence_keeps_its_arguments(client, make_worker, log_in):
+    log_in().apply_async([SECRET], **HIDE)
+    ordered = {
+        "strategies_single_active_consumer": ["jobs"],
+        "strategies_stop_at_failure": ["jobs"],
+    }
+    make_worker(**ordered).drain()
+    assert client.retry("a").changed == 1
+
+
+@pytest.mark.parametrize(("keep_failed", "retried"), [({}, 0), ({"keep_failed": True}, 1)])
+def test_a_job_does_not_keep_what_its_next_step_hides(
+    app, client, make_worker, log_in, keep_failed, retried
+):
+    later = log_in(**keep_failed).si(SECRET).set(argsrepr="(secret)")
+    (app.tasks["fail"].si("first").set(task_id="a") | later).delay()
+    make_worker().drain()
+    assert client.get_job("a").failure.reason == "first"
+    assert client.retry("a").changed == retried
+
+
+def test_a_signature_among_the_arguments_hides_them(app, client, log_in):
+    body = log_in().si(SECRET).set(argsrepr="(secret)")
+    app.send_task("celery.chord_unlock", ["group", body], task_id="a")
+    assert client.get_job("a").arguments == "(hidden) {}"
+
+
+def test_a_lost_job_calls_its_errback_before_it_loses_its_arguments(
+    app, redis, client, make_worker, log_in, log
+):
+    log_in().apply_async([SECRET, "hang"], link_error=app.tasks["work"].si("errback"), **HIDE)
+    dead, survivor = make_worker(), make_worker()
+    dead.drain()
+    dead.die()
+    survivor.context.store.unregister(dead.context.worker_id)
+    survivor.drain()
+    assert log.read() == ["errback"]
+    assert_kept_without_arguments(client, redis, "WorkerLostError")
+    assert client.delete("a").changed == 1
+    assert not redis.client.keys("strategies:kept_bytes:*")
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "error"),
+    [("unknown", {}, "NotRegistered"), ("work", {"serializer": "pickle"}, "InvalidTaskError")],
+)
+def test_a_job_that_no_worker_can_run_loses_its_arguments(
+    app, redis, clock, client, make_worker, name, options, error
+):
+    app.send_task(name, [SECRET], **HIDE, **options)
+    make_worker(strategies_unknown_task_grace=0).drain()
+    assert_kept_without_arguments(client, redis, error)
+
+
+def test_the_error_of_a_limits_key_has_no_argument(app, redis, client, make_worker):
+    @app.task(shared=False)
+    @limit(to=1, key=lambda password: {}[password])
+    def call(password): ...
+
+    call.apply_async([SECRET], **HIDE)
+    make_worker().drain()
+    assert (
+        "(hidden)" in assert_kept_without_arguments(client, redis, "StrategiesError").failure.reason
+    )
+
+
+KWARGS = {"password": "süß", "rows": [(1, 2)], "day": date(2030, 1, 31)}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        repr(KWARGS),
+        pformat(KWARGS, width=20),
+        json.dumps(KWARGS, default=str),
+        json.dumps(KWARGS, default=str, indent=2, sort_keys=True, ensure_ascii=False),
+    ],
+    ids=["repr", "pformat", "JSON", "pretty JSON"],
+)
+def test_a_text_that_shows_all_arguments_hides_nothing(client, make_worker, log_in, text):
+    log_in().apply_async(kwargs=KWARGS, task_id="a", kwargsrepr=text)
+    make_worker().drain()
+    assert client.retry("a").changed == 1
+
+
+def test_the_producer_judges_a_text_by_the_arguments_as_they_were(client, make_worker, log_in):
+    args = [HTTPStatus.OK]  # Arrives as a number.
+    log_in().apply_async(args, task_id="a", argsrepr=repr(args))
+    make_worker().drain()
+    assert client.retry("a").changed == 1
+
+
+def test_a_job_without_arguments_has_none_to_hide(client, make_worker, log_in):
+    log_in().apply_async(**HIDE)
+    make_worker().drain()
+    assert client.retry("a").changed == 1
+
+
+def test_a_job_that_is_given_the_headers_of_another_is_not_marked(app, client):
+    app.send_task("work", ["plain"], task_id="a", headers={HIDDEN_HEADER: {"argsrepr": "(other)"}})
+    assert client.get_job("a").arguments == "['plain'] {}"
+
+
+def test_the_event_of_a_retry_has_the_text(app, make_worker, log_in, monkeypatch):
+    app.conf.task_send_sent_event = True
+    events = []
+    monkeypatch.setattr(
+        app.events.Dispatcher, "publish", lambda _, kind, fields, *a, **k: events.append(fields)
+    )
+    log_in().apply_async([SECRET, "retry"], **HIDE)
+    make_worker().drain()
+    assert [event["args"] for event in events if "args" in event] == ["(secret)"] * 2
