@@ -85,11 +85,20 @@ class Secrets:
         """Return the mark for a retry with these arguments. It may have moved one from ``args`` to ``kwargs``."""
         if not self.texts:
             return {}
-        texts = dict(self.texts)
-        for option, value in zip(TEXT_OPTIONS, (args, kwargs), strict=True):
-            if option not in texts and self.scrub(text := safe_repr(value)) != text:
-                texts[option] = HIDDEN
-        return {HIDDEN_HEADER: texts}
+        return {HIDDEN_HEADER: self._find_passed_on(args, kwargs) | self.texts}
+
+    def hide_in_replacement(self, replacement: object) -> None:
+        """Hide the arguments of those jobs in a canvas to which this one passes a hidden value on."""
+        for signature in find_signatures(replacement) if self.texts else ():
+            options = signature.get("options")
+            if isinstance(options, dict) and not signature.get("subtask_type"):
+                texts = self._find_passed_on(signature.get("args"), signature.get("kwargs"))
+                options.update(texts | options)
+
+    def _find_passed_on(self, args: object, kwargs: object) -> dict[str, str]:
+        """Return the texts for those of a call's ``args`` and ``kwargs`` that have a hidden value."""
+        texts = zip(TEXT_OPTIONS, map(safe_repr, (args, kwargs)), strict=True)
+        return {option: HIDDEN for option, text in texts if self.scrub(text) != text}
 
     def _find_values(self, text: str) -> str:
         """Return a pattern for the hidden values that are in a text, the longest first."""

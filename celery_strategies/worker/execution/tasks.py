@@ -112,6 +112,7 @@ def _observe_replace(on_replace: Callable[..., object], task: Task) -> Callable[
             if not isinstance(job, TaskDelivery) or task.request.is_eager:
                 return on_replace(*args, **kwargs)
             job.on_replace()
+            job.secrets.hide_in_replacement((args, kwargs))
             try:
                 return on_replace(*args, **kwargs)
             except Ignore:  # How Celery ends a job whose replacement it has published.

@@ -122,6 +122,20 @@ def test_a_retry_shows_its_new_arguments_unless_they_were_hidden(
     assert client.get_job("a").arguments == shown
 
 
+@pytest.mark.parametrize("is_chain", [False, True])
+def test_a_replacement_hides_what_it_is_passed(app, redis, client, make_worker, log_in, is_chain):
+    last = log_in()
+
+    @app.task(bind=True, shared=False)
+    def delegate(task, password):
+        replacement = last.si(password=password)
+        return task.replace(app.tasks["work"].si("b") | replacement if is_chain else replacement)
+
+    delegate.apply_async([SECRET], **HIDE)
+    make_worker().drain()
+    assert assert_kept_without_arguments(client, redis, "OSError").arguments.endswith(" (hidden)")
+
+
 def test_a_stock_workers_retry_stays_hidden_also_in_the_history(
     redis, client, command, make_worker, log_in
 ):
