@@ -337,6 +337,12 @@ LIFECYCLE_MUTATIONS = {
         "match self.check_cancelled(will_publish=True, must_know=bool(self.later_tasks)):",
         "match None:",
     ),
+    "second-copy-repeats-the-next-step": Mutation(
+        "worker/execution/delivery.py", "self.copies.prepare_success(request)", "pass"
+    ),
+    "reused-id-loses-its-next-step": Mutation(
+        "worker/execution/copies.py", "task_id, delivery.published_tag", "task_id"
+    ),
     "revoked-job-retries": Mutation(
         "worker/execution/delivery.py", "self.cancel_state = CancelState.RETRY_REVOKED", "publish()"
     ),
