@@ -33,6 +33,11 @@ def batched(items: Iterable[T], size: int) -> Iterator[list[T]]:
         yield batch
 
 
+def get_app_name(app: Any) -> str:
+    """Return the name of a Celery app, as a worker's banner shows it."""
+    return str(app.main or "__main__")
+
+
 def is_number(value: object) -> TypeGuard[float]:
     """Return whether a value is an integer or a float, and not a boolean."""
     return isinstance(value, int | float) and not isinstance(value, bool)

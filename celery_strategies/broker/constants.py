@@ -153,6 +153,8 @@ TERMINATE_COMMAND = "terminate_deliveries"
 MIN_HEARTBEAT_INTERVAL_MS = round(1000 * MIN_HEARTBEAT_INTERVAL)
 #: How long an owner without a running job keeps the lock of a queue if it does not renew it.
 LOCK_TTL_MS = 2000
+#: How many jobs a queue's last worker returns to Kombu's lists. More would slow a deploy down, and fill Redis.
+MAX_HANDED_BACK = 5000
 
 # Statistics and failed jobs
 

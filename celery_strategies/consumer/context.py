@@ -16,8 +16,8 @@ from kombu import Connection
 from kombu.utils.compat import detect_environment
 
 from celery_strategies.broker.connect import REPLY_TIMEOUT, Broker, split_failover_list
-from celery_strategies.broker.connection import REDIS_ERRORS
-from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
+from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo, is_broadcast_queue
 from celery_strategies.broker.probe import probe_server
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer import features
@@ -34,6 +34,7 @@ from celery_strategies.consumer.system import (
     wait_readable,
 )
 from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL, Settings, WorkerPlacement
+from celery_strategies.settings.models import DEFAULT_PARTITION, get_transport_steps
 from celery_strategies.strategies import get_strategy_name
 from celery_strategies.version import __version__
 
@@ -45,6 +46,8 @@ BACKGROUND_INTERVAL = 0.1
 IDLE_TIMEOUT = 2
 #: Seconds for which a stopping worker waits for Redis in a cold shutdown, or if it has no job to confirm.
 SHORT_STOP_TIMEOUT = 5
+#: Seconds after which a stopping worker hands back only one job of each further queue.
+HAND_BACK_TIMEOUT = 10
 
 
 class SlotContext(SharedState):
@@ -96,6 +99,7 @@ class WorkerContext(SlotContext):
         private_tasks: Those whose arguments must not be kept.
         time_limits: The default soft and hard time limit, in seconds.
         celery_release: None for a Kombu program.
+        app_name: None for a Kombu program.
     """
 
     def __init__(
@@ -112,6 +116,7 @@ class WorkerContext(SlotContext):
         private_tasks: Iterable[str] = (),
         time_limits: tuple[float | None, float | None] = (None, None),
         celery_release: str | None = None,
+        app_name: str | None = None,
         placement: WorkerPlacement | None = None,
         health_fd: int | None = None,
     ) -> None:
@@ -141,6 +146,7 @@ class WorkerContext(SlotContext):
             celery_release=celery_release,
             soft_time_limit=time_limits[0],
             time_limit=time_limits[1],
+            app=app_name,
         )
         config = WorkerConfig(
             uuid.uuid4().hex[:12], info, task_names, max_slots, placement or WorkerPlacement()
@@ -149,6 +155,9 @@ class WorkerContext(SlotContext):
         self.table.worker.target_slots = target_slots
         #: The queues that the worker consumes, in rank order.
         self.queues: dict[QueueSpec, QueueOptions] = {}
+        #: By name, the queues that it shares with other workers. Those that it has left stay here.
+        self._served_queues: dict[str, QueueSpec] = {}
+        self._priority_steps = get_transport_steps(connection.transport_options)
         #: The connection of the main process.
         self.store = self.broker.open_store()
         self.store.connection.retry_stale = True
@@ -226,6 +235,9 @@ class WorkerContext(SlotContext):
             if self.queues.get(queue) != options:
                 self.control_log.broadcast(AddQueue(queue, options, position))
         self.queues = dict(queues)
+        self._served_queues.update(
+            (queue.name, queue) for queue in queues if not is_broadcast_queue(queue.name)
+        )
         self.wake_all()
 
     def wake_all(self) -> None:
@@ -264,7 +276,7 @@ class WorkerContext(SlotContext):
             threading.Thread(target=target, name=name, daemon=True).start()
 
     def close(self) -> None:
-        """Stop the sidecar and unregister the worker, requeuing unfinished jobs. Call this after the slots stop."""
+        """Stop the sidecar, unregister the worker, and requeue and hand back jobs. Call this after the slots stop."""
         self.sidecar.stop(self._mark_stopped)
         try:
             # A cold shutdown calls this from a signal handler, which may have interrupted a call on self.store.
@@ -274,7 +286,7 @@ class WorkerContext(SlotContext):
                 with suppress(*REDIS_ERRORS):
                     for duty in self._duties:
                         duty.finish(store)
-                    self._log_stranded_jobs(store)
+                self._hand_back(store)
         except REDIS_ERRORS as error:
             logger.warning(
                 "Cannot unregister this worker: %s. These jobs may run again if they have acks_late, or else be "
@@ -283,15 +295,50 @@ class WorkerContext(SlotContext):
                 ", ".join(self.table.get_unsettled_labels()) or "none",
             )
 
-    def _log_stranded_jobs(self, store: Store) -> None:
-        """Name the queues whose jobs no worker can see, now that this one has left."""
-        counts = ((queue.name, store.count_stranded(queue.name)) for queue in self.queues)
-        if stranded := ", ".join(f"{name} ({count:,})" for name, count in counts if count):
+    def hand_back(self) -> None:
+        """Do only that part of :meth:`close`, for a stopping worker that exits although some of its slots still run."""
+        with closing(self.broker.open_store()) as store:
+            self._hand_back(store)
+
+    def _hand_back(self, store: Store) -> None:
+        """Leave the queues without a consumer to stock workers, and name those with jobs that they cannot see."""
+        deadline = time.monotonic() + HAND_BACK_TIMEOUT
+        counts = {}
+        try:
+            for name, queue in list(self._served_queues.items()):
+                started_at = time.monotonic()
+                try:
+                    counts[name] = self._hand_back_queue(store, queue, deadline)
+                except ConnectionLost:
+                    if time.monotonic() - started_at >= REPLY_TIMEOUT:  # Redis may be silent.
+                        raise
+                    counts[name] = self._hand_back_queue(store, queue, deadline)
+        except REDIS_ERRORS as error:
+            logger.warning(
+                "Cannot hand this worker's queues back: %s. Stock workers may need `celery strategies rollback`",
+                str(error).rstrip("."),
+            )
+        if stranded := ", ".join(f"{name} ({count:,})" for name, count in counts.items() if count):
             logger.warning(
                 "Stock workers cannot see the jobs that this worker leaves in %s. They wait for the next worker with "
                 "-P strategies, or for `celery strategies rollback`",
                 stranded,
             )
+
+    def _hand_back_queue(self, store: Store, queue: QueueSpec, deadline: float) -> int:
+        """Hand a queue's jobs back unless it has a consumer. Return how many of them stock workers cannot see then."""
+        is_readable = self.config.placement.partition in (None, DEFAULT_PARTITION)
+        steps = self._priority_steps if is_readable else ()
+        levels = [priority for priority in queue.priorities if priority not in steps]
+        store.return_jobs()  # The count leaves out those that an interrupted attempt has left in the outbox.
+        if not store.count_stranded(queue.name, levels):
+            return 0
+        # Producers count only the newest messages in Kombu's lists toward a tenant's backlog limit.
+        has_limit = bool(self.settings.get_max_backlog(queue.name))
+        store.hand_back(queue.name, single=has_limit, deadline=deadline)
+        # After a rollback, this worker may still have put jobs back or published some.
+        store.merge_levels(queue.name, queue.priorities, self._priority_steps)
+        return store.count_stranded(queue.name, levels)
 
     def _mark_stopped(self) -> None:
         """Set the flag on which the sidecar exits, and wake the sidecar."""

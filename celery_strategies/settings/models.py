@@ -364,6 +364,11 @@ class Settings:
         return (*range(levels), *used)
 
 
+def get_transport_steps(options: Mapping[str, Any] | None) -> tuple[int, ...]:
+    """Return the priorities whose lists a stock worker with these transport options reads."""
+    return tuple((options or {}).get("priority_steps") or DEFAULT_PRIORITY_STEPS)
+
+
 def _get_max_priority(queue: Queue) -> int | None:
     """Return the validated ``x-max-priority`` of a queue, or None if it has none."""
     value: object = (queue.queue_arguments or {}).get("x-max-priority")

@@ -31,6 +31,7 @@ from celery_strategies.consumer.sidecar.context import SidecarConfig, SidecarCon
 from celery_strategies.consumer.sidecar.main import Sidecar
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.settings import load_settings
+from celery_strategies.utils import get_app_name
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
 from celery_strategies.worker.execution.delivery import TaskDelivery, TimeLimits
 from celery_strategies.worker.execution.failures import get_private_tasks
@@ -117,6 +118,7 @@ class InProcessWorker:
             pool=settings.pool,
             task_names=tuple(app.tasks),
             private_tasks=get_private_tasks(app),
+            app_name=get_app_name(app),
             placement=placement,
         )
         for fd in context.config.inherited_fds:

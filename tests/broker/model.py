@@ -23,6 +23,7 @@ from celery_strategies.strategies import Strategy
 
 RATE_TOLERANCE_MS = 100
 LOCK_TTL_MS = 2000
+MAX_DUE_IN_MS = 300_000
 
 Section = Literal["requeued", "due", "backlog"]
 
@@ -507,6 +508,20 @@ class Model:
         return list(
             filter(
                 None, [LimitId.for_queue(job.queue), *self.get_tenant_limits(job), job.throttled_by]
+            )
+        )
+
+    def may_be_handed_back(self, job: Job) -> bool:
+        """Return whether a queue's last worker returns a waiting job to Kombu's list."""
+        options = self.options[job.queue]
+        is_scheduled = job.state is State.SCHEDULED
+        return not (
+            options.ordered
+            or options.single_active
+            or (job.due_at > self.now + MAX_DUE_IN_MS if is_scheduled else job.throttled_by)
+            or (job.claim and job.claim.mode == "debounce")
+            or not all(
+                map(self.has_capacity, [LimitId.for_queue(job.queue), *self.get_tenant_limits(job)])
             )
         )
 

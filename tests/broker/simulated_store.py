@@ -213,6 +213,8 @@ class SimulatedStore(OperatorStore):
         """Replace ``time.time()``, with a resolution of one millisecond."""
         return self.now_us // 1000 / 1000
 
+    monotonic = time
+
     def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
         if self.calls_until_kill <= 0:
             raise ConnectionLost("killed")

@@ -1078,11 +1078,13 @@ class Simulation:
         queue, tenant = next(self._backlogs)
         queued, scheduled = [], []
         unread = 0  # The jobs that were set aside without their tenant.
+        maybe_read = 0  # Those of them that earlier options may have found to have none.
         for name, key in snapshot.messages:
             job = self.model.jobs[name]
             if job.queue == queue and job.state is State.SCHEDULED:
                 scheduled.append(job.tenant)
                 unread += job.tenant is None
+                maybe_read += job.tenant is None and job.is_migrated
             elif job.queue == queue and job.state is State.QUEUED:
                 subqueue = parse_subqueue_key(key)
                 queued.append(subqueue[2].tenant if subqueue else job.tenant_header)
@@ -1090,8 +1092,11 @@ class Simulation:
         count = partial(self.store.count_backlog, queue, PRIORITIES, header="fair_key")
         assert count(None) == (len(queued), len(scheduled), 0), f"wrong backlog of {queue}"
         unread *= not self.model.options[queue].tenant_header
-        expected = (queued.count(tenant), scheduled.count(tenant), unread)
-        assert count(tenant) == expected, f"{tenant} in {queue} has {count(tenant)}, not {expected}"
+        expected = [
+            (queued.count(tenant), scheduled.count(tenant), unread - read)
+            for read in range(maybe_read + 1)
+        ]
+        assert count(tenant) in expected, f"{tenant} in {queue} has {count(tenant)}, not {expected}"
 
     def _check_loads(self, snapshot: Snapshot) -> None:
         """Check that each eligible tenant is listed once, with the number of its running jobs."""

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import combinations
 from random import Random
 from typing import TypeVar
 
@@ -42,6 +43,7 @@ from celery_strategies.broker.scripts import load_library, load_script
 from celery_strategies.broker.store import base
 from celery_strategies.broker.store import queues as queue_operations
 from celery_strategies.broker.store import reservations as reservation_operations
+from celery_strategies.broker.store import stock as stock_operations
 from celery_strategies.broker.store import workers as worker_operations
 from celery_strategies.contrib.deduplication import store as unique_operations
 from celery_strategies.contrib.deduplication.models import UniqueClaim
@@ -50,7 +52,7 @@ from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, Fleet
 from tests.broker.long_jobs import LongJobSimulation
 from tests.broker.model import Job, State, combine_rules
-from tests.broker.simulated_store import SimulatedStore, use_simulated_clock
+from tests.broker.simulated_store import SimulatedStore, Snapshot, use_simulated_clock
 from tests.broker.simulation import PRIORITIES, UUID_TENANT, Simulation, Worker, get_name
 from tests.broker.test_groups import GROUPS
 from tests.support.records import find_records
@@ -108,11 +110,13 @@ def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
         operator_operations,
         queue_operations,
         reservation_operations,
+        stock_operations,
         unique_operations,
         worker_operations,
     ):
         monkeypatch.setattr(module, "time", store)
     monkeypatch.setattr(editing, "EDIT_BATCH_SIZE", 2)  # So that a few jobs take several calls.
+    monkeypatch.setattr(stock_operations, "PAGE_SIZE", 3)
     monkeypatch.setattr(reservation_operations.logger, "disabled", True)
     return store
 
@@ -1060,6 +1064,92 @@ class ThrottledRun(RandomRun):
         self.fill_slots()
 
 
+class DeployRun(RandomRun):
+    """A run in which all workers often stop together, and hand their queues back."""
+
+    steps = 80
+
+    @staticmethod
+    def draw_queues(random: Random) -> dict[str, QueueOptions]:
+        unordered = replace(draw_options(random), ordered=False, single_active=False)
+        return {"q0": replace(unordered, stop_at_failure=False), "q1": draw_options(random)}
+
+    def draw_actions(self) -> dict[Callable[[], None], float]:
+        return super().draw_actions() | {self.publish_jobs: 20, self.deploy: 10}
+
+    def deploy(self) -> None:
+        """Replace all workers. Some are still running jobs when the others hand back."""
+        self.log("deploy")
+        for queue in self.model.options:
+            assert self.store.run_script("hand_back", queue, 0) is None, "it has consumers"
+        slow = [worker for worker in self.workers if self.chance(0.3)]
+        for worker in list(self.workers):
+            if worker in slow:
+                info = replace(self.describe(worker), stopping=True)
+                self.store.heartbeat(worker.id, info, options=self.model.options.values())
+            else:
+                self.stop(worker)
+        self.model.slots = 0
+        for worker in (*slow, None):
+            for queue in self.model.options:
+                self.hand_back(queue)
+            if worker:
+                self.stop(worker)
+        self.wait(1)
+
+    def hand_back(self, queue: str) -> None:
+        """Check which jobs go to Kombu's lists, and in which order, also if a reply is lost or the caller dies."""
+        model, store = self.model, self.store
+        store.return_jobs()
+        self._asleep.clear()  # Nobody is left to wake.
+        self.check()
+        listed = self._get_listed(queue, store.take_snapshot())
+        waiting = model.select(State.QUEUED, queue) + model.select(State.SCHEDULED, queue)
+        allowed = {
+            job for job in waiting if job.name not in listed and model.may_be_handed_back(job)
+        }
+        is_single, is_killed = self.chance(0.15), self.chance(0.2)
+        self.log("hand back", queue, f"{is_single=} {is_killed=}")
+        store.calls_until_kill = self.random.randint(1, 4) if is_killed else math.inf
+        store.loses_next_reply = self.chance(0.3)
+        with suppress(ConnectionLost):
+            store.hand_back(queue, single=is_single)
+        store.calls_until_kill = math.inf
+        store.return_jobs()  # The next worker does so.
+        snapshot = store.take_snapshot()
+        moved = {model.jobs[name] for name in self._get_listed(queue, snapshot) - listed}
+        # The model does not know under which tenant a migrated job is, nor whether a record has a job's costs.
+        assert all(job in allowed or job.is_migrated for job in moved), (
+            f"{moved - allowed} must stay"
+        )
+        if is_single:
+            assert len(moved) <= 1
+        elif not is_killed:
+            left = [job for job in allowed - moved if not (job.is_migrated or job.paid)]
+            assert not left, f"{left} were not handed back"
+        if moved:
+            self.follow_hand_back(queue, moved, snapshot)
+
+    def follow_hand_back(self, queue: str, moved: set[Job], snapshot: Snapshot) -> None:
+        """Check that no job has overtaken another of its tenant, and let the listed jobs arrive anew."""
+        model = self.model
+        for priority in PRIORITIES:
+            key = self.store.keys.kombu_list(queue, priority)
+            order = [model.jobs[name] for name, at in reversed(snapshot.messages) if at == key]
+            queued = [job for job in order if job.state is State.QUEUED]
+            for first, second in combinations(queued, 2):
+                is_wrong = first.tenant == second.tenant and model.is_behind(first, second)
+                assert not is_wrong, f"{first} has overtaken {second}"
+            for first, second in combinations([job for job in order if job in moved], 2):
+                is_backlog = (
+                    first in queued and first.position and first.position.section == "backlog"
+                )
+                assert not (is_backlog and second not in queued), f"{second} is behind the backlog"
+            for job in order:
+                model.publish(job)
+        self.follow_kombu_lists(snapshot)
+
+
 class FairShareRun(Simulation):
     """Tenants with a constant backlog, whose starts or run times must be proportional to their weights."""
 
@@ -1156,6 +1246,11 @@ def test_a_changing_fleet_follows_the_model(store: SimulatedStore):
 def test_exports_beside_short_jobs_follow_the_model(store: SimulatedStore):
     for seed in SEEDS[::2]:
         run_seed(ExportsRun, store, seed)
+
+
+def test_deploys_follow_the_model(store: SimulatedStore):
+    for seed in SEEDS[::2]:
+        run_seed(DeployRun, store, seed)
 
 
 def test_mixed_run_times_follow_the_model(store: SimulatedStore):

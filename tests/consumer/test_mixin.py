@@ -331,3 +331,18 @@ def test_a_stopping_program_waits_for_redis_to_confirm_its_last_message(
     assert server.client.keys("strategies:worker*") == []
     assert is_drained(server)
     assert get_failure_reasons(server, "a") == []
+
+
+def test_a_program_that_stops_hands_its_backlog_back(redis, publish, log, monkeypatch):
+    monkeypatch.setattr("celery_strategies.consumer.mixin.WorkerContext", ContextWithoutSidecar)
+
+    class StoppingProgram(Program):
+        def handle(self, queue, body, message):
+            super().handle(queue, body, message)
+            self.should_stop = True
+
+    publish("a", "a1 a2 a3", headers={"fair_key": "acme"})
+    StoppingProgram(redis.url, strategies_fair_share=True).run()
+    with Connection(redis.url) as connection:
+        names = [connection.default_channel.basic_get("a", no_ack=True).payload[0] for _ in "23"]
+    assert (log.read(), names) == (["a:a1"], ["a2", "a3"])

@@ -61,6 +61,8 @@ class WorkerInfo:
     #: In seconds, for the tasks that have no time limits of their own.
     soft_time_limit: float | None = None
     time_limit: float | None = None
+    #: The name of the Celery app. None for a Kombu consumer.
+    app: str | None = None
 
     def encode(self) -> str:
         """Return the description as JSON."""

@@ -5,10 +5,11 @@ Start with ``reservations.py``, which has the fetch. ``base.py`` runs the script
 
 from celery_strategies.broker.store.queues import QueueOperations
 from celery_strategies.broker.store.reservations import ReservationOperations
+from celery_strategies.broker.store.stock import StockOperations
 from celery_strategies.broker.store.workers import WorkerOperations
 
 
-class Store(ReservationOperations, WorkerOperations, QueueOperations):
+class Store(ReservationOperations, WorkerOperations, QueueOperations, StockOperations):
     """Run operations over one Redis connection.
 
     Any method may raise ``ConnectionLost``, or ``ResponseError`` if Redis refuses the call. The scripts are safe to

@@ -24,9 +24,10 @@ from celery_strategies.broker.models import (
     serialize_rule,
 )
 from celery_strategies.broker.models.records import parse_member
-from celery_strategies.broker.store.base import BaseStore, encode_queues
+from celery_strategies.broker.store.base import SCAN_SIZE, BaseStore, encode_queues
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import rotate
+from celery_strategies.utils import batched
 
 
 class QueueOperations(BaseStore):
@@ -106,10 +107,25 @@ class QueueOperations(BaseStore):
         )
         return None if unread else queued + scheduled + running
 
-    def count_stranded(self, queue: str) -> int:
-        """Return how many jobs of a queue stock workers cannot see, or 0 if one of our live workers consumes it."""
+    def count_stranded(self, queue: str, levels: Iterable[int] = ()) -> int:
+        """Return how many jobs of a queue stock workers cannot see, or 0 if one of our live workers consumes it.
+
+        *levels* are the priorities whose lists stock workers do not read.
+        """
         is_consumed = self.run_script("has_consumer", queue)
-        return 0 if is_consumed else self.count_backlog(queue, priorities=()).total
+        return 0 if is_consumed else self.count_backlog(queue, levels).total
+
+    def get_app_names(self, queues: Iterable[str]) -> dict[str, str]:
+        """Return the name of the app whose worker has last registered for a queue, for those that have had one."""
+        names = {}
+        for page in batched(queues, SCAN_SIZE):
+            commands = (("HGET", self.keys.state(queue), "app") for queue in page)
+            for queue, name in zip(page, self.connection.pipeline(*commands), strict=True):
+                if isinstance(name, ResponseError) and "WRONGTYPE" not in str(name):
+                    raise name
+                if isinstance(name, bytes):
+                    names[queue] = name.decode(errors="replace")
+        return names
 
     def refresh_reservations_in_batches(self, worker_id: str) -> Iterator[int]:
         """Run ``refresh_reservations.lua`` for a worker, yielding the number of corrections in each batch."""

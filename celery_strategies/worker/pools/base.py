@@ -29,6 +29,7 @@ from celery_strategies.consumer.context import SHORT_STOP_TIMEOUT, WorkerContext
 from celery_strategies.consumer.ipc.dormancy import get_interval
 from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.settings import Settings, WorkerPlacement
+from celery_strategies.utils import get_app_name
 from celery_strategies.worker.execution import coroutines
 from celery_strategies.worker.execution.delivery import TimeLimits
 from celery_strategies.worker.execution.events import SharedClock
@@ -100,6 +101,7 @@ class SlotPool(BasePool, Generic[Handle]):
             task_names=tuple(self.app.tasks),
             private_tasks=get_private_tasks(self.app),
             celery_release=celery.__version__,
+            app_name=get_app_name(self.app),
             time_limits=self.time_limits,
             placement=self.placement,
             health_fd=self.health_fd,
@@ -334,6 +336,8 @@ class SlotPool(BasePool, Generic[Handle]):
         # Requeuing a job that still runs would double it. The sidecar does that when the process has exited.
         if not any(slot.is_alive() for slot in list(self.slots.values())):
             self.context.close()
+        else:
+            self.context.hand_back()
         self._cleanup.close()
 
     def _awaits_confirmation(self) -> bool:

@@ -396,7 +396,7 @@ def test_a_revoked_job_does_not_run_after_days_and_detours(
     if place != "new":
         first = make_worker()
         first.drain() if place == "scheduled" else store.classify("test", QueueSpec("jobs"))
-        first.stop()
+        store.unregister(first.context.worker_id)  # A stop would hand the jobs back.
     clock.advance(1)
     store.revoke(["a"])
     if place != "new":  # The record is enough.

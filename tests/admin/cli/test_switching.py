@@ -74,13 +74,13 @@ def test_a_stock_worker_consumes_every_priority_level_of_its_app(
 
 def test_the_last_worker_says_what_stock_workers_cannot_see(make_worker, send, caplog):
     first, last = make_worker("jobs,mail", strategies_fair_share=True), make_worker("jobs,mail")
-    send("later", countdown=60)
+    send("later", countdown=3600)
     send("a1 a2", tenant="a")
     last.step()
     first.context.close()
     assert "Stock workers cannot see" not in caplog.text
     last.context.close()
-    assert "leaves in jobs (3). They wait" in caplog.text
+    assert "leaves in jobs (1). They wait" in caplog.text
 
 
 def test_a_rollback_names_the_stopping_workers_that_still_run_jobs(

@@ -128,7 +128,8 @@ def test_deploy_update_and_roll_back(run, start, command, tmp_path):
     )
     wait_until(lambda: '"scheduled": 1' in command("status --json"), "the job waits for its time")
     assert worker.terminate() == 0
-    edit("worker.yaml", r"-P, strategies,|, --health-socket, [\w/]+|( +)\w+Probe:\n(\1 .*\n)+", "")
+    edit("worker.yaml", "-P, strategies,", "-P, prefork,")
+    edit("worker.yaml", r", --health-socket, [\w/]+|( +)\w+Probe:\n(\1 .*\n)+", "")
     assert run_steps(run, stock).startswith("1 job")
     container = get_containers("worker")[0]
     assert "strategies" not in json.dumps(container)

@@ -166,6 +166,9 @@ MUTATIONS = {
     "stopping-worker-strands-job": Mutation(
         "broker/lua/admin/rollback.lua", "call('HSET', keys.state(queue), 'rolled_back', 1)"
     ),
+    "paused-tenant-is-handed-back": Mutation(
+        "broker/lua/admin/hand_back.lua", "is_held_back(subqueue) or "
+    ),
     "failed-job-keeps-unique-key": Mutation(
         "broker/lua/finished/_failed_jobs.lua", "hooks.notify('on_ended', reservation, true)"
     ),

@@ -1,5 +1,6 @@
 -- Keep the stored options of a queue equal to those that its living workers declare when they register.
 local queues = require('queues')
+local workers = require('workers')
 
 local declarations = {}
 
@@ -34,10 +35,21 @@ function declarations.apply(queue, encoded, worker_id)
   return options.needs_unblock
 end
 
+-- Note that a worker consumes a queue. The name of its app stays when it leaves, so that a command can tell whose jobs
+-- these are. The count of hand_back.lua begins anew.
+local function take_over(queue, worker_id)
+  this_call.declarer = this_call.declarer or workers.get_info(worker_id)
+  if type(this_call.declarer.app) == 'string' then
+    call('HSET', keys.state(queue), 'app', this_call.declarer.app)
+  end
+  call('HDEL', keys.state(queue), 'handed_back')
+end
+
 -- Record a worker's options for a queue, and apply them if they take precedence over those of the other workers.
 -- Ordering options win over others, any options over none, and then the latest start. Returns the result of apply(), or
 -- false if another worker wins. A winner that is no longer registered loses its declaration, for the next call.
 function declarations.declare(queue, encoded, worker_id, started_at_ms)
+  take_over(queue, worker_id)
   local key = keys.declarations(queue)
   local options = cjson.decode(encoded)
   if next(options) then
