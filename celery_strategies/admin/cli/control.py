@@ -128,34 +128,54 @@ def rollback(client: Client, queue: str | None = None) -> None:
         result = client.rollback() if queue is None else client.rollback(queue)
     for line in _describe_rollback(result):
         print_line(line)
+    problems = []
+    if result.hidden:
+        counts = ", ".join(
+            f"{format_count(count)} in {name}" for name, count in result.hidden.items()
+        )
+        problems.append(
+            f"stock workers still cannot see {counts}. "
+            "Deploy producers without priority levels and @debounce, and run rollback again"
+        )
     if result.unreported:
         counts = ", ".join(
             f"{format_count(count, 'ended job')} in {name}"
             for name, count in result.unreported.items()
         )
-        raise StrategiesError(
+        problems.append(
             f"Celery has not been told of {counts}. "
             "Run rollback again with -A, where the app's tasks can be imported and its result backend is reachable"
         )
+    if problems:
+        raise StrategiesError(". ".join(problems))
 
 
 def _describe_moved_jobs(result: RollbackResult) -> Iterator[str]:
     """Yield a line for each queue. If many queues had nothing to move, those share one line."""
-    idle = [name for name, count in result.moved.items() if not count and name not in result.failed]
+    noteworthy = {*result.failed, *result.levels, *result.hidden}
+    idle = [name for name, count in result.moved.items() if not count and name not in noteworthy]
+    jobs = "waiting jobs" if result.running else "jobs"
     if len(idle) <= MAX_LISTED_NAMES:
         idle = []
     for name, count in result.moved.items():
-        if name not in idle:
+        if name in result.hidden:
+            yield f"{format_count(count)} moved in {name}"
+        elif name not in idle:
             exception = " that have not failed" if name in result.failed else ""
-            yield f"{format_count(count)} moved. Stock workers can now see all jobs of {name}{exception}"
+            yield f"{format_count(count)} moved. Stock workers can now see all {jobs} of {name}{exception}"
     if idle:
         queues = f"{format_count(len(idle), 'queue')}: {format_names(idle)}"
-        yield f"No job needed moving in {queues}. Stock workers can now see all of their jobs"
+        yield f"No job needed moving in {queues}. Stock workers can now see all of their {jobs}"
 
 
 def _describe_rollback(result: RollbackResult) -> Iterator[str]:
     """Yield a line for each thing that a rollback has done or left."""
     yield from _describe_moved_jobs(result)
+    for name, count in result.levels.items():
+        yield (
+            f"{name} has priority levels, whose lists stock workers do not read: {format_count(count)} left those "
+            "lists. Producers must drop the levels first. If one has not, deploy it and run rollback again"
+        )
     if result.lost:
         yield f"{format_count(result.lost)} of dead workers failed: a job that was acknowledged early cannot run again"
     if result.reported:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from celery import Celery
 
-from celery_strategies.admin.collect.read import collect_snapshot
+from celery_strategies.admin.collect.read import collect_snapshot, get_consumed_priorities
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.formatting import format_limit_name
 from celery_strategies.admin.snapshot import Snapshot
@@ -21,7 +21,7 @@ from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.errors import StrategiesError
-from celery_strategies.settings.models import DEFAULT_PARTITION
+from celery_strategies.settings.models import DEFAULT_PARTITION, get_transport_steps
 from celery_strategies.worker.execution.cancellation import report_job
 
 logger = logging.getLogger(__name__)
@@ -50,6 +50,9 @@ class RollbackResult:
         overrides: The pauses, limits and weights that operators have set, and that stock workers ignore.
         revokes: The number of stored revokes, which stock workers do not read.
         running: The number of jobs that stopping workers still run, by worker.
+        levels: For each queue with priority levels, how many jobs were moved from a level to one of Kombu's steps.
+        hidden: The number of waiting jobs that stock workers still cannot see, by queue. Producers that use priority
+            levels or `@debounce` keep adding such jobs.
     """
 
     moved: Mapping[str, int]
@@ -61,6 +64,8 @@ class RollbackResult:
     overrides: Sequence[str]
     revokes: int
     running: Mapping[str, int]
+    levels: Mapping[str, int] = field(default_factory=dict)
+    hidden: Mapping[str, int] = field(default_factory=dict)
 
 
 def rollback(
@@ -91,6 +96,7 @@ def rollback(
         stored = queries.get_queue(store, queue, (), snapshot.now)
         failed[queue] = stored.failed_jobs
         history[queue] = stored.history
+    levels, hidden = merge_levels(app, store, snapshot, moved)  # A report may publish an errback.
     store.remove_deleted_queues()  # No stock worker would.
     if not any(worker.is_alive for worker in snapshot.workers):
         for partition in store.partitions.get_all():
@@ -105,7 +111,29 @@ def rollback(
         overrides=describe_overrides(store, snapshot, moved),
         revokes=queries.count_revokes(store),
         running=dict(count_held_jobs(store, moved)),
+        levels=levels,
+        hidden=hidden,
     )
+
+
+def merge_levels(
+    app: Celery, store: PartitionStore, snapshot: Snapshot, queues: Iterable[str]
+) -> tuple[dict[str, int], dict[str, int]]:
+    """Move the jobs of priority levels to Kombu's steps, and return ``levels`` and ``hidden`` of the result."""
+    steps = get_transport_steps(app.conf.broker_transport_options)
+    merged, hidden = {}, Counter[str]()
+    for queue in queues:
+        configured = set(get_consumed_priorities(app, queue)).difference(steps)
+        # The app may have dropped its levels already. With a custom separator, such a list may be another queue.
+        used = (
+            level
+            for level in store.find_levels(queue)
+            if level not in steps and f"{queue}{store.keys.names.sep}{level}" not in snapshot.queues
+        )
+        if levels := configured.union(used):
+            merged[queue] = store.merge_levels(queue, levels, steps)
+        hidden[queue] = store.count_backlog(queue, levels).total
+    return merged, dict(+hidden)
 
 
 def report_jobs(app: Celery, store: PartitionStore, queue: str) -> tuple[int, int]:
