@@ -47,7 +47,7 @@ def require_transport_options(app: Celery) -> None:
     The names of Kombu's lists depend on ``sep`` and ``priority_steps``. With Celery's defaults in their place, a job
     could go to a list that no worker reads.
     """
-    if not app.conf.broker_transport_options and _is_bare(app):
+    if not app.conf.broker_transport_options and is_bare(app):
         raise StrategiesError(
             f"this queues jobs, so it needs your broker_transport_options: {NAME_THE_APP}"
         )
@@ -55,13 +55,13 @@ def require_transport_options(app: Celery) -> None:
 
 def require_backend(app: Celery) -> None:
     """Refuse to end or to retry jobs with a bare broker URL. There would seem to be no result backend to tell."""
-    if not (app.backend_cls or app.conf.result_backend) and _is_bare(app):
+    if not (app.backend_cls or app.conf.result_backend) and is_bare(app):
         raise StrategiesError(
             f"this must tell the result backend, or callers and chords would keep waiting: {NAME_THE_APP}"
         )
 
 
-def _is_bare(app: Celery) -> bool:
+def is_bare(app: Celery) -> bool:
     """Return whether an app was made only to reach the broker: it has no configuration, and no tasks of its own."""
     if app in named_apps:
         return False

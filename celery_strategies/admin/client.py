@@ -686,7 +686,8 @@ class Client:
             on_progress: Called now and then with the number of jobs cancelled so far.
 
         Raises:
-            StrategiesError: Only finished jobs are selected.
+            StrategiesError: Only finished jobs are selected. Or the selector names no queue and no id, and matches a
+                job of another app in the same Redis database.
 
         Example:
             ```python
@@ -713,6 +714,10 @@ class Client:
             selector: The jobs to delete, which includes finished ones unless it names states. Running jobs are skipped.
             dry_run: Count the jobs, and change nothing.
             on_progress: Called now and then with the number of jobs changed so far.
+
+        Raises:
+            StrategiesError: The selector names no queue and no id, and matches a job of another app in the same Redis
+                database.
         """
         selector = _as_selector(selector)
         operation = self._begin("delete", selector, set(JobState))
@@ -925,6 +930,9 @@ class Client:
 
         The jobs of dead workers are recovered first. Workers that are stopping finish their jobs, and put back those
         that they cannot finish. If no worker is left, the package's Redis Functions are deleted.
+
+        The jobs of a priority level move to the front of Kombu's next step, because stock workers read only the steps.
+        Check `hidden` in the result, which counts the jobs that stock workers still cannot see.
 
         Celery is told of the failures that no worker has reported. So this process imports the app's tasks, stores
         results, and calls or publishes errbacks.

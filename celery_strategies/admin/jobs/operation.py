@@ -11,6 +11,7 @@ from typing import TypeAlias
 
 from celery import Celery
 
+from celery_strategies.admin.jobs.other_apps import confine_to_app
 from celery_strategies.admin.jobs.search import Search, StoreSearch
 from celery_strategies.admin.models import Job, JobSelector, OperationResult
 from celery_strategies.admin.snapshot import FINISHED_STATES, UNSTARTED_STATES, JobState
@@ -63,6 +64,8 @@ class Operation:
             thorough=not selector.ids,
             with_bodies=True,
         )
+        if name in ("delete", "cancel"):  # These cannot be undone.
+            confine_to_app(self.search, name)
         self.app = app
         self.store = store
         self._actor = actor
