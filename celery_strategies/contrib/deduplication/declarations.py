@@ -46,13 +46,17 @@ def unique(
     """Drop a call of a task while an equal job exists. The caller then gets that job's result.
 
     Jobs are equal if they have the same task, tenant and arguments, whether those are passed by position or by name.
-    A retry, and a step of a chain, group or chord, is never dropped. Nor is a call with ``link`` or ``link_error``.
+    Without ``key``, they must also have the same queue, and the same headers and options from their callers.
+
+    A call still runs if only the waiting job expires, or with ``until="start"``, if the call is due earlier or is more
+    urgent. A retry, and a step of a chain, group or chord, is never dropped. Nor is a call with ``link`` or
+    ``link_error``, or a ``send_task`` with a ``task_id`` of its own.
 
     Args:
         task: What is decorated, if you write ``@unique`` without parentheses.
         until: For how long a job suppresses its duplicates: until it starts, or until it ends, including its retries.
         key: A callable that receives the call's arguments, and returns the JSON-serializable value to compare in
-            their place. Returning None exempts the call.
+            place of the arguments, the queue and the headers. Returning None exempts the call.
 
     Returns:
         A decorator for a task function, a task class or a task.
@@ -90,7 +94,7 @@ def debounce(
     Args:
         wait: Seconds after the last call until the job is due.
         max_wait: Seconds after the first call at which the job is due in any case.
-        key: As for ``unique``. Without it, only calls with equal arguments are merged.
+        key: As for ``unique``. Without it, only equal calls are merged.
 
     Returns:
         A decorator for a task function, a task class or a task.

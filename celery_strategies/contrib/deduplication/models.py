@@ -10,6 +10,8 @@ from celery_strategies.broker.models import Envelope
 
 #: The header of a debounced job for which other jobs wait. No later call supersedes it.
 AWAITED_HEADER = "x-strategies-awaited"
+#: The header with the digest of a call's scope, if it has one. Celery copies it to a retry, which so keeps its key.
+SCOPE_HEADER = "x-strategies-scope"
 
 #: Until when a job holds its key. A debounced job holds it until it starts, and later calls replace its message.
 UniqueMode: TypeAlias = Literal["start", "end", "debounce"]

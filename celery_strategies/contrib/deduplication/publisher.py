@@ -12,7 +12,7 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timezone
 from functools import partial, wraps
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary
 
 from celery import Celery, Task, states
@@ -29,18 +29,30 @@ from celery_strategies.broker.constants import (
 )
 from celery_strategies.broker.publish import choose_partition_prefix, run_script
 from celery_strategies.contrib.deduplication.declarations import UNIQUE_ATTRIBUTE, UniqueDeclaration
-from celery_strategies.contrib.deduplication.models import AWAITED_HEADER, UniqueClaim, UniqueMode
+from celery_strategies.contrib.deduplication.models import (
+    AWAITED_HEADER,
+    SCOPE_HEADER,
+    UniqueClaim,
+    UniqueMode,
+)
+from celery_strategies.contrib.deduplication.scopes import select_scope
 from celery_strategies.errors import UniqueKeyError, truncate_line
 from celery_strategies.publishing.arguments import get_signature
 from celery_strategies.publishing.batch import copy_result, current_batch
 from celery_strategies.publishing.declarations import get_declaration
-from celery_strategies.settings import read_settings
+from celery_strategies.publishing.parents import find_parent
+from celery_strategies.publishing.routes import get_task_queue
+from celery_strategies.settings import Settings, read_settings
 from celery_strategies.upstream import app as upstream
 from celery_strategies.upstream.app import stores_results
 
 logger = logging.getLogger(__name__)
 
-_tenant_headers: WeakKeyDictionary[Celery, tuple[str, str] | None] = WeakKeyDictionary()
+#: A ``call`` is dropped for an equal job. A ``relayed`` one, whose caller holds its id already, is dropped only for a
+#: job with that id. A ``step`` of a canvas only takes a free key, and a ``retry`` keeps its job's.
+Kind: TypeAlias = Literal["call", "relayed", "step", "retry"]
+
+_settings: WeakKeyDictionary[Celery, Settings | None] = WeakKeyDictionary()
 
 
 class UniqueCall(NamedTuple):
@@ -51,8 +63,7 @@ class UniqueCall(NamedTuple):
     key: str
     token: str
     mode: UniqueMode
-    #: Only a ``call`` can be dropped. A ``step`` of a canvas takes a free key, and a ``retry`` keeps its job's.
-    kind: Literal["call", "step", "retry"]
+    kind: Kind
     id: str
     task: str
     queue: str
@@ -63,6 +74,8 @@ class UniqueCall(NamedTuple):
     delay_ms: float = 0
     expires_at: float | None = None
     max_wait_ms: float | None = None
+    #: Whether only a job that was published to the same queue serves the call.
+    needs_queue: bool = False
     #: For a debounced call that must be published as an ordinary job, when it is due, in ISO 8601.
     fallback_eta: str | None = None
     #: The token of a job whose result is stored, and which therefore no longer holds the key, although it is not acked.
@@ -127,7 +140,7 @@ class _Publisher:
         self._task = task
         self._declaration = declaration
         self._options = options
-        self._kind: Literal["call", "step", "retry"] = "call"
+        self._kind: Kind = "call"
         # A signature has ``reply_to`` once it is frozen, after which others may wait for its id.
         self._is_awaited = any(map(options.get, ("reply_to", "group_id", "chord", "chain", "link")))
         if options.get("retries"):
@@ -136,6 +149,10 @@ class _Publisher:
             self._kind = "step"
         elif task.ignore_result and options.get("ignore_result") is False:
             self._kind = "step"  # An equal job would store no result for this caller.
+        elif options.get("task_id") and not options.get("task_type"):
+            # Only ``apply_async`` passes the type. Its id says nothing, since some task classes give one to every call.
+            self._kind = "relayed"
+            self._is_awaited = True
         self._is_debounced = declaration.mode == "debounce" and self._kind == "call"
         self._token = uuid.uuid4().hex
         self._existing_id: str | None = None
@@ -143,6 +160,8 @@ class _Publisher:
     def publish(self, send_task: Callable[..., Any]) -> Any:
         """Call Celery's ``send_task``, and return the result of the new job, or of the existing one."""
         options = self._options
+        # Before the publish, in which Celery and the receivers of its signals may change the options.
+        self._scope = self._encode_scope()
         self._arguments = self._encode_arguments(
             options.get("args") or (), options.get("kwargs") or {}
         )
@@ -177,8 +196,7 @@ class _Publisher:
                 value: object = _name_arguments(self._task, args, kwargs)
             else:
                 value = self._declaration.key(*args, **kwargs)
-            # Decoding turns the keys of all dicts into strings, which can be sorted.
-            return None if value is None else json.dumps(json.loads(dumps(value)), sort_keys=True)
+            return None if value is None else _encode(value)
         except Exception as error:
             if self._kind != "call":
                 return None  # It would not be dropped anyway, and an error would fail the job that publishes it.
@@ -187,6 +205,42 @@ class _Publisher:
                 f"cannot compute the key of task {self._task.name}: {reason}. "
                 "Pass key=, a function that returns a JSON-serializable value"
             ) from error
+
+    def _encode_scope(self) -> str | None:
+        """Return what the caller has passed besides the arguments and the queue, or None if nothing of it counts."""
+        if self._declaration.key is not None:
+            return None
+        settings = _get_settings(self._app) or Settings()
+        tenant_headers = (
+            settings.fair_key_header,
+            settings.fair_weight_header,
+            settings.fair_concurrency_header,
+            settings.group_key_header,
+        )
+        scope = select_scope(self._task, self._options, tenant_headers)
+        try:
+            return _encode(scope) if scope else None
+        except (
+            Exception
+        ):  # A router may consume an option that JSON cannot hold. Such a call equals no other.
+            return self._token
+
+    def _identify_scope(self, queue: str | None, task_id: str) -> str | None:
+        """Return the part of the key that depends on the scope and on the queue, which is None with an exchange.
+
+        A plain call to the task's usual queue has none, so that its message needs no header for it.
+        """
+        if self._declaration.key is not None:
+            return None
+        if self._kind == "retry":
+            # A retry that names headers of its own has lost those of its job.
+            parent = find_parent()
+            is_own = parent and parent.headers.get("id") == task_id
+            headers = parent.headers if parent and is_own else self._options.get("headers") or {}
+            return str(headers.get(SCOPE_HEADER) or "") or None
+        if queue == get_task_queue(self._task, is_static=True):
+            queue = None
+        return _hash([queue, self._scope]) if queue or self._scope else None
 
     def _validate_backend(self) -> None:
         """Raise UniqueKeyError if a caller who gets another's job would wait for its result for ever."""
@@ -212,7 +266,8 @@ class _Publisher:
         call = self._build_call(queue, priority, envelope)
         # With an exchange, each queue has a key of its own.
         is_direct = not envelope["properties"]["delivery_info"]["exchange"]
-        if self._kind == "call" and is_direct and hasattr(channel, "validate_unique_call"):
+        spans_queues = is_direct and not call.needs_queue
+        if self._kind == "call" and spans_queues and hasattr(channel, "validate_unique_call"):
             channel.validate_unique_call(self._task, queue)  # Only a cluster's channel has it.
         if (batch := current_batch.get()) is not None:
             batch[queue, list_name].append(call)
@@ -225,10 +280,11 @@ class _Publisher:
         If either is unknown, calls that may be those of two tenants get different values. One tenant could otherwise
         get another's result.
         """
-        names = _get_tenant_headers(self._app)
+        settings = _get_settings(self._app)
         # The default key has all arguments, and so also the one that names the tenant. Another key may lack that.
-        if names is None or (IN_DOUBT_HEADER in headers and self._declaration.key):
+        if settings is None or (IN_DOUBT_HEADER in headers and self._declaration.key):
             return [self._token]
+        names = settings.fair_key_header, settings.group_key_header
         if UNRESOLVED_HEADER in headers:
             return [str(headers.get(name)) for name in (*names, UNRESOLVED_HEADER)]
         tenant, group = (
@@ -246,13 +302,17 @@ class _Publisher:
         task_id = str(headers.get("id") or properties["correlation_id"])
         tenants = self._identify_tenant(headers)
         # An exchange may route the message to several queues, each of which needs its copy.
-        scope = queue if properties["delivery_info"]["exchange"] else None
-        identity = dumps([self._task.name, tenants, scope, self._arguments])
+        is_direct = not properties["delivery_info"]["exchange"]
+        identity = [self._task.name, tenants, None if is_direct else queue, self._arguments]
         envelope = {**envelope, "headers": {**headers}, "properties": {**properties}}
+        envelope["headers"].pop(SCOPE_HEADER, None)  # The caller may pass on those of another job.
+        if scope := self._identify_scope(queue if is_direct else None, task_id):
+            identity.append(scope)
+            envelope["headers"][SCOPE_HEADER] = scope
         envelope["properties"].setdefault(SENT_AT_PROPERTY, round(now, 3))
         eta, expires = (_parse_time_ms(headers.get(name)) for name in ("eta", "expires"))
         delay_ms = max(0, (eta or 0) - 1000 * now)
-        key = hashlib.sha256(identity.encode()).hexdigest()[:32]
+        key = _hash(identity)
         envelope[UNIQUE_FIELD] = UniqueClaim(key, self._token, self._declaration.mode).encode()
         fallback_eta = None
         if self._is_debounced:
@@ -277,6 +337,7 @@ class _Publisher:
             fallback_eta=fallback_eta,
             expires_at=expires,
             max_wait_ms=self._declaration.max_wait_ms,
+            needs_queue=self._declaration.key is None,
             task_type=self._task,
         )
 
@@ -308,13 +369,23 @@ def _name_arguments(task: Task, args: Sequence[object], kwargs: Mapping[str, obj
     }
 
 
-def _get_tenant_headers(app: Celery) -> tuple[str, str] | None:
-    """Return the names of the headers with an app's tenants and groups, or None if a setting is invalid."""
-    if app not in _tenant_headers:
+def _encode(value: object) -> str:
+    """Return the same text for all values that a worker would receive as equal."""
+    # Decoding turns the keys of all dicts into strings, which can be sorted.
+    return json.dumps(json.loads(dumps(value)), sort_keys=True)
+
+
+def _hash(parts: Sequence[object]) -> str:
+    """Return the digest of a key or a scope. Stored keys depend on it."""
+    return hashlib.sha256(dumps(parts).encode()).hexdigest()[:32]
+
+
+def _get_settings(app: Celery) -> Settings | None:
+    """Return an app's settings, or None if one is invalid."""
+    if app not in _settings:
         settings, errors = read_settings(app.conf)
-        names = settings.fair_key_header, settings.group_key_header
-        _tenant_headers[app] = None if errors else names
-    return _tenant_headers[app]
+        _settings[app] = None if errors else settings
+    return _settings[app]
 
 
 def _parse_time_ms(value: Any) -> float | None:

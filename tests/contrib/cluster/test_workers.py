@@ -140,7 +140,10 @@ def test_unique_and_debounced_calls_meet_in_one_partition_of_a_spread_queue(
     assert all(cluster.get_primary(name).client.llen(f"{{{name}}}:jobs") for name in "ab")
     assert len({app.tasks["save"].delay(f"draft {n}").id for n in range(10)}) == 1
     with pytest.raises(UniqueKeyError, match="its keys are in partition a, b"):
-        once.apply_async(["0"], queue="reports")
+        app.tasks["save"].apply_async(["draft"], queue="reports")
+    # Without a key function, each queue has its own jobs.
+    [elsewhere] = {once.apply_async(["0"], queue="reports").id for _ in range(2)}
+    assert elsewhere not in ids
 
     for partition in "ab":
         start("jobs", "--partition", partition, pool="solo")

@@ -70,9 +70,9 @@ def test_equal_arguments_make_a_duplicate_however_they_are_passed(declare, redis
     assert len({result.id for result in (first, *other)}) == redis.client.llen("jobs") == 4
 
 
-def test_the_key_includes_the_tenant_but_not_the_queue(app, declare):
+def test_a_key_function_leaves_the_tenant_in_the_key_but_not_the_queue(app, declare):
     app.conf.strategies_fair_share = True
-    sync = declare(unique())
+    sync = declare(unique(key=lambda account: account))
     calls = [("acme", "jobs"), ("acme", "other"), ("bolt", "jobs")]
     first, same, other = (
         sync.apply_async([1], headers={"fair_key": tenant}, queue=queue).id

@@ -5,6 +5,9 @@
 --   token, id, queue   the message, its task id and its queue
 --   ref                the reference to the job, once it has a record
 --   list, listed_at    set while the message is in this list of Kombu's, from which a stock worker may take it unseen
+--   called_queue       the queue to which the job was first published. If absent, that is `queue`.
+--   eta                when the job is due (ms on the producer's clock), or 0. See unique.get_eta().
+--   has_started        set if the message is a retry, or has returned to Kombu's list after a start
 --   expires_at         when a worker would discard the job (ms)
 --   awaits_result      set if the running job's id had no result when it started; see await_result.lua
 --   calls              how many later calls were duplicates of the job
@@ -86,6 +89,12 @@ function unique.set_queued(key, queue, delay_ms)
   call('ZADD', keys.unique_keys(queue), clock.now_ms + ttl_ms, key)
 end
 
+-- Return when the job of a key is due, given the hash's field `eta` and the caller's time. Without that field, the time
+-- to live tells, because it counts from the ETA.
+function unique.get_eta(key, eta, now_ms)
+  return tonumber(eta) or now_ms + call('PTTL', keys.unique(key)) - TTL_MS
+end
+
 -- Give a new record the claim of its message, if that is well-formed.
 function unique.on_recorded(job, claim)
   job.unique = type(claim) == 'string' and unique.parse(claim) and claim or nil
@@ -104,6 +113,9 @@ function unique.on_listed(job, list)
   elseif key then
     call('HSET', hash, 'list', list, 'listed_at', clock.now_ms)
     call('HDEL', hash, 'ref')
+    if job.attempts then
+      call('HSET', hash, 'has_started', 1)
+    end
     unique.set_queued(key, job.queue)
   end
 end
@@ -160,11 +172,12 @@ function unique.reschedule(job)
   return due_at and true
 end
 
--- Let a debounced job start without waiting any longer.
+-- Let a job start without waiting any longer.
 function unique.clear_delay(job)
   local key, hash = unique.find(job.unique)
   if key then
     call('HDEL', hash, 'due_at')
+    call('HSET', hash, 'eta', 0)
   end
 end
 

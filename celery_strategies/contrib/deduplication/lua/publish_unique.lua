@@ -1,4 +1,4 @@
--- Publish a unique or debounced job, unless another job holds its key. See _unique.lua.
+-- Publish a unique or debounced job, unless a job that serves the call as well holds its key. See _unique.lua.
 -- ARGV: prefix, call (JSON; see UniqueCall in publisher.py), message
 -- Returns: {the id of the new or the duplicated job, that job's token if it runs and awaits its result, else ''}
 --   If the data layout has an unknown version, the job is published as an ordinary one, and a third item says why.
@@ -34,9 +34,27 @@ end
 local CLOCK_TOLERANCE_MS = 60000
 -- For how long a job in Kombu's list holds its key if nothing shows whether a stock consumer has taken the job.
 local MAX_LISTED_MS = 3600000
+-- By how much a job may be due later than a call. Calls with equal countdowns can overtake each other on their way.
+local ETA_TOLERANCE_MS = 1000
+-- That of Kombu's last list.
+local LOWEST_PRIORITY = 9
 
-local FIELDS = { 'token', 'id', 'queue', 'ref', 'list', 'listed_at', 'expires_at', 'deadline', 'awaits_result' }
+local FIELDS = {
+  'token',
+  'id',
+  'queue',
+  'called_queue',
+  'ref',
+  'list',
+  'listed_at',
+  'eta',
+  'expires_at',
+  'deadline',
+  'has_started',
+  'awaits_result',
+}
 local claim = commands.read_fields(hash, FIELDS)
+claim.called_queue = claim.called_queue or claim.queue
 local is_reserved = claim.token and unique.is_reserved(key, claim.queue)
 local holder = claim.ref and jobs.get(claim.ref)
 
@@ -59,6 +77,11 @@ local function is_void()
   return revokes.is_pending(claim.queue, claim.id, ((claim.listed_at or 0) - CLOCK_TOLERANCE_MS) / 1000)
 end
 
+-- Return the milliseconds until an expiry, which may be absent or empty.
+local function get_time_left(expires_at)
+  return (tonumber(expires_at) or math.huge) - request.now_ms
+end
+
 -- Return whether a job holds the key that is not revoked, and is running or still going to run.
 local function is_held()
   if not claim.token or is_void() then
@@ -66,10 +89,37 @@ local function is_held()
   elseif is_reserved then
     return claim.token ~= request.finished_token
   end
-  -- A call is not dropped for a job with less than half as much time left. Equal `expires` options still match.
-  local needed_ms = request.mode == 'start' and ((request.expires_at or math.huge) - request.now_ms) / 2 or 0
-  local expires_early = (tonumber(claim.expires_at) or math.huge) - request.now_ms < math.max(0, needed_ms)
-  return not (expires_early or claim.list and has_left_list())
+  return not (get_time_left(claim.expires_at) < 0 or claim.list and has_left_list())
+end
+
+-- Return whether the holder has a lower priority than the call.
+local function is_less_urgent()
+  if holder then
+    return tonumber(holder.priority) > tonumber(request.priority)
+  end
+  for priority = tonumber(request.priority) + 1, LOWEST_PRIORITY do
+    if claim.list == keys.kombu_list(claim.queue, priority) then
+      return true
+    end
+  end
+  return false
+end
+
+-- Return whether the holder serves the caller as well as a job of its own would.
+local function serves_call()
+  -- The key leaves out the task's usual queue, which producers with other routes may take for another one.
+  if request.needs_queue and claim.called_queue ~= queue then
+    return false
+  elseif request.mode == 'start' then
+    -- Half as much time is enough, so that equal `expires` options still match.
+    return get_time_left(claim.expires_at) >= get_time_left(request.expires_at) / 2
+      and unique.get_eta(key, claim.eta, request.now_ms) <= request.now_ms + request.delay_ms + ETA_TOLERANCE_MS
+      and not is_less_urgent()
+  elseif request.mode == 'end' and tonumber(claim.expires_at) and not request.expires_at then
+    -- A second job could overlap the holder, so a call runs only if the holder might never start.
+    return is_reserved or claim.has_started or holder and holder.attempts
+  end
+  return true
 end
 
 -- Return the token of the running job that has published this retry, or nil.
@@ -101,6 +151,11 @@ end
 local function take_key()
   unique.delete(key)
   call('HSET', hash, 'token', request.token, 'id', request.id, 'expires_at', request.expires_at or '')
+  if request.kind == 'retry' then
+    call('HSET', hash, 'called_queue', claim.called_queue, 'has_started', 1)
+  else
+    call('HSET', hash, 'called_queue', queue, 'eta', request.delay_ms > 0 and request.now_ms + request.delay_ms or 0)
+  end
   unique.set_queued(key, queue, request.delay_ms)
 end
 
@@ -118,8 +173,11 @@ end
 if claim.token == request.token then
   return { claim.id, '' }
 end
-local is_taken = is_held()
-if is_taken and request.kind == 'call' then
+-- A relayed call has no wait, so it must not replace the message of a debounced job.
+local can_drop = request.kind == 'call'
+  or request.kind == 'relayed' and request.mode ~= 'debounce' and claim.id == request.id
+local is_taken = is_held() and serves_call()
+if is_taken and can_drop then
   call('HINCRBY', hash, 'calls', 1)
   if request.mode == 'debounce' then
     merge_call()

@@ -1,0 +1,228 @@
+"""A call is dropped only for a job that serves its caller as well."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from celery import signals
+from kombu import Exchange, Queue
+
+from celery_strategies import Backoff, debounce, unique
+from celery_strategies.admin import Client, JobSelector
+from celery_strategies.broker.models import RequeueReason
+from tests.contrib.deduplication import test_publishing as fixtures
+
+declare, store, fake_worker, web1 = (
+    fixtures.declare,
+    fixtures.store,
+    fixtures.fake_worker,
+    fixtures.web1,
+)
+
+each_decorator = pytest.mark.parametrize(
+    "decorator", [unique(), unique(until="end"), debounce(60)], ids=["start", "end", "debounce"]
+)
+ACME, BOLT = ({"headers": {"account": name}} for name in ("acme", "bolt"))
+DIFFERENT = [
+    {},
+    {"queue": "eu"},
+    {"queue": "us"},
+    ACME,
+    BOLT,
+    {"queue": "eu", **ACME},
+    {"headers": {"headers": {"account": "acme"}}},
+    {"headers": {"pull_request_id": 1}},
+    {"headers": {"pull_request_id": 2}},
+    {"user_id": 1},
+    {"user_id": 2},
+    {"stamped_headers": ["batch"], "batch": 1},
+    {"time_limit": 3600},
+]
+
+
+def call(task, **options):
+    return task.apply_async([1], **options).id
+
+
+@each_decorator
+def test_each_queue_header_and_option_has_a_job_of_its_own(declare, decorator):
+    sync = declare(decorator)
+    first, second = ([call(sync, **options) for options in DIFFERENT] for _ in range(2))
+    assert (len(set(first)), second) == (len(DIFFERENT), first)
+
+
+def test_a_key_function_replaces_them_all(declare):
+    sync = declare(unique(key=lambda account: account))
+    assert len({call(sync, **options) for options in DIFFERENT}) == 1
+
+
+def test_each_routing_key_has_a_job_of_its_own(app, declare):
+    app.conf.task_queues = [Queue("jobs", Exchange("topics", "topic"), "#")]
+    sync = declare(unique())
+    acme, bolt, same = (call(sync, routing_key=key) for key in ("acme", "bolt", "acme"))
+    assert acme == same != bolt
+
+
+@pytest.mark.parametrize(
+    "routes", [None, {"sync": "eu"}, [lambda *_, **__: "eu"]], ids=["default", "dict", "function"]
+)
+def test_it_does_not_matter_how_a_call_has_come_to_its_queue(app, declare, routes):
+    app.conf.task_routes = routes
+    sync = declare(unique(), time_limit=60)
+    queue = "eu" if routes else "jobs"
+    assert call(sync) == call(sync, queue=queue) == app.send_task("sync", [1]).id
+
+
+@pytest.mark.parametrize("routes", [None, {"sync": "eu"}, {"s*": {"queue": "eu"}}])
+def test_a_plain_call_has_the_key_that_every_release_gives_it(app, declare, redis, routes):
+    app.conf.task_routes = routes
+    call(declare(unique()))
+    assert redis.client.keys("*:unique:*") == ["strategies:unique:4cb944691672e2ac9249fb87b3c4b08d"]
+
+
+@each_decorator
+def test_a_job_of_the_tasks_former_queue_does_not_serve_a_call(declare, decorator):
+    sync = declare(decorator)
+    first = call(sync)
+    sync.queue, sync._exec_options = "other", None
+    assert first != call(sync) == call(sync)
+
+
+@each_decorator
+def test_where_a_call_comes_from_does_not_count(app, declare, decorator):
+    app.conf.strategies_fair_share = True
+    sync = declare(decorator)
+    names = [
+        *("sentry-trace", "sentry-task-enqueued-time", "baggage", "traceparent", "X-B3-TraceId"),
+        *("X-Request-ID", "x_request_id", "requestId", "CORRELATION_ID", "trace_id"),
+        *("celery_beat_task", "periodic_task_name", "fair_sent", "x-strategies-scope"),
+    ]
+    ids = {call(sync, headers={name: name, "headers": {name: name}}) for name in names}
+    assert ids == {call(sync)}
+
+
+def test_a_header_that_a_signal_adds_does_not_count(declare):
+    def add(headers, **_):
+        headers["visit"] = headers["id"]
+
+    sync = declare(unique())
+    signals.before_task_publish.connect(add)
+    try:
+        assert call(sync, **ACME) == call(sync, **ACME)
+    finally:
+        signals.before_task_publish.disconnect(add)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "runs_until_start", "runs_until_end"),
+    [
+        ({"countdown": 3600}, {}, True, False),
+        ({"countdown": 3600}, {"countdown": 60}, True, False),
+        ({"countdown": 60}, {"countdown": 60}, False, False),
+        ({}, {"countdown": 60}, False, False),
+        ({"priority": 6}, {"priority": 3}, True, False),
+        ({"priority": 9}, {}, True, False),
+        ({"priority": 4}, {"priority": 3}, False, False),  # Kombu has one list for both.
+        ({}, {"priority": 6}, False, False),
+        ({"expires": 60}, {}, True, True),
+        ({"expires": 60}, {"expires": 3600}, True, False),
+        ({}, {"expires": 60}, False, False),
+    ],
+)
+@pytest.mark.parametrize("place", ["listed", "recorded", "older release"])
+def test_a_call_runs_if_the_job_would_be_late_or_might_expire(
+    declare, redis, web1, first, second, runs_until_start, runs_until_end, place
+):
+    for until, runs in (("start", runs_until_start), ("end", runs_until_end)):
+        sync = declare(unique(until=until), until)
+        waiting = call(sync, **first)
+        if place == "recorded":
+            web1.store.requeue(web1.fetch().tag, RequeueReason.NOT_STARTED)
+        elif place == "older release":
+            for key in redis.client.keys("strategies:unique:*"):
+                redis.client.hdel(key, "eta", "called_queue")
+        later = call(sync, **second)
+        assert (later != waiting, call(sync, **second)) == (runs, later)
+        redis.client.delete(*redis.client.keys("jobs*"), "nothing")
+        Client(sync.app).delete(JobSelector())
+
+
+def test_a_job_that_is_fetched_only_to_be_scheduled_does_not_serve_a_call(declare, web1):
+    sync = declare(unique())
+    first = call(sync, countdown=3600)
+    assert web1.fetch()
+    assert call(sync) != first
+
+
+def test_a_job_that_an_operator_has_made_due_serves_a_call(app, declare, make_worker):
+    sync = declare(unique())
+    first = call(sync, countdown=3600)
+    make_worker().drain()
+    Client(app).run_now(JobSelector())
+    assert call(sync) == first
+
+
+def test_a_debounced_call_merges_whatever_its_priority(declare):
+    sync = declare(debounce(60))
+    assert call(sync, priority=9) == call(sync, priority=0)
+
+
+def test_the_expiry_of_a_job_that_has_crashed_does_not_count(declare, web1):
+    sync = declare(unique(until="end"))
+    first = call(sync, expires=60)
+    web1.store.requeue(web1.fetch().tag, RequeueReason.CRASHED)
+    assert call(sync) == first
+
+
+def test_the_expiry_of_a_job_that_runs_or_backs_off_does_not_count(app, make_worker):
+    ids = []
+
+    @app.task(shared=False, lazy=False)
+    @unique(until="end")
+    def sync(account):
+        ids.append(call(sync))
+        raise Backoff(600)
+
+    first = call(sync, expires=3600)
+    make_worker().drain()
+    assert [*ids, call(sync)] == [first] * 2
+
+
+@pytest.mark.parametrize("options", [{}, ACME, {"queue": "eu"}], ids=["plain", "header", "queue"])
+@pytest.mark.parametrize(
+    "changes",
+    [{}, {"queue": "slow"}, {"headers": {"attempt": 2}}, {"priority": 9}],
+    ids=["same", "queue", "headers", "priority"],
+)
+def test_a_retry_keeps_the_key_of_its_job(app, clock, make_worker, options, changes):
+    runs = []
+
+    @app.task(bind=True, shared=False, lazy=False)
+    @unique(until="end")
+    def sync(self, account):
+        runs.append(self.request.id)
+        raise self.retry(countdown=60, **changes)
+
+    worker = make_worker("jobs,eu,slow")
+    first = call(sync, expires=3600, **options)
+    for _ in range(2):
+        worker.drain()
+        assert call(sync, **options) == first
+        clock.advance(61)
+    assert runs == [first] * 2
+    assert call(sync, **BOLT) != first
+
+
+@each_decorator
+def test_a_relayed_call_keeps_its_id(app, declare, redis, decorator):
+    declare(decorator)
+    ids = [app.send_task("sync", [1], task_id=name).id for name in ("one", "two")]
+    queued = [json.loads(raw)["headers"]["id"] for raw in redis.client.lrange("jobs", 0, -1)]
+    assert ids == queued[::-1] == ["one", "two"]
+
+
+def test_a_call_that_is_relayed_twice_or_has_an_id_from_its_class_is_dropped(app, declare, redis):
+    sync = declare(unique())
+    ids = {app.send_task("sync", [1], task_id="one").id for _ in range(2)}
+    assert (ids, call(sync, task_id="two"), redis.client.llen("jobs")) == ({"one"}, "one", 1)
