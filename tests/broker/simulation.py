@@ -217,7 +217,14 @@ class Simulation:
         model, number = self.model, next(self.numbers)
         holder = model.get_holders().get(claim.key)
         is_debounced = claim.mode == "debounce" and not job.is_retry
-        is_duplicate = holder and not job.is_retry
+        # A job that is unique until its start serves only the calls that are neither earlier nor more urgent.
+        is_ahead = (
+            holder
+            and claim.mode == "start"
+            and (job.priority < holder.priority or max(job.eta, model.now) + 1000 < holder.eta)
+        )
+        is_duplicate = holder and not job.is_retry and not is_ahead
+        delay_ms = DEBOUNCE_MS if is_debounced else max(0, job.eta - model.now)
         message["headers"].update(
             call=number, argsrepr=(holder if holder and is_duplicate else job).name
         )
@@ -225,7 +232,7 @@ class Simulation:
         call = UniqueCall(
             json.dumps(message), claim.key, f"{number:x}", claim.mode, "retry" if job.is_retry else "call",
             job.id, "task", job.queue, job.priority, model.now,
-            delay_ms=DEBOUNCE_MS * is_debounced, max_wait_ms=MAX_DEBOUNCE_MS,
+            delay_ms=delay_ms, max_wait_ms=MAX_DEBOUNCE_MS,
         )  # fmt: skip
         self.store.loses_next_reply = not job.is_retry and self.random.random() < 0.2
         job_id = self.store.run_script("publish_unique", *call.get_arguments())[0].decode()
