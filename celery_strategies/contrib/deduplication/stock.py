@@ -16,16 +16,22 @@ if TYPE_CHECKING:
 
 
 def prepare_stock_worker() -> None:
-    """Free the key of each job that this worker receives, if it has a unique or debounced task."""
+    """Free the key of each job that this worker receives, or discards because it lacks the task."""
     if patches.When.UNIQUE_TASK in patches.applied:
         signals.task_received.connect(_on_task_received)
+    # During a deploy, this worker may know no unique task yet.
+    signals.task_unknown.connect(_release_message)
 
 
 def _on_task_received(request: Request, **_: object) -> None:
-    message: Any = request.message
-    claim = UniqueClaim.from_envelope(upstream.get_envelope(message))
+    _release_message(request.message)
+
+
+def _release_message(message: Any, **_: object) -> None:
     # Only Kombu's Redis channel has a pool. A slot frees the key itself.
-    if claim is not None and hasattr(message.channel, "pool"):
+    if hasattr(message.channel, "pool") and (
+        claim := UniqueClaim.from_envelope(upstream.get_envelope(message))
+    ):
         release_unique(message.channel, claim)
 
 

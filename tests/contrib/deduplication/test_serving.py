@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 
 import pytest
 from celery import signals
@@ -12,6 +13,7 @@ from celery_strategies import Backoff, debounce, unique
 from celery_strategies.admin import Client, JobSelector
 from celery_strategies.broker.models import RequeueReason
 from tests.contrib.deduplication import test_publishing as fixtures
+from tests.support.waiting import wait_until
 
 declare, store, fake_worker, web1 = (
     fixtures.declare,
@@ -226,3 +228,33 @@ def test_a_call_that_is_relayed_twice_or_has_an_id_from_its_class_is_dropped(app
     sync = declare(unique())
     ids = {app.send_task("sync", [1], task_id="one").id for _ in range(2)}
     assert (ids, call(sync, task_id="two"), redis.client.llen("jobs")) == ({"one"}, "one", 1)
+
+
+def test_a_job_that_a_consumer_without_the_package_has_taken_serves_no_call(app, declare, redis):
+    sync = declare(unique())
+    first = call(sync)
+    for _ in range(150):
+        app.send_task("work", sent_at=time.time() + 0.01)
+    assert call(sync) == first
+    redis.client.rpop("jobs")
+    assert call(sync) != first
+
+
+def test_a_job_behind_those_of_a_faster_clock_serves_a_call(app, declare):
+    sync = declare(unique())
+    for _ in range(100):
+        app.send_task("work", sent_at=time.time() + 30)
+    assert call(sync) == call(sync)
+
+
+@pytest.mark.slow
+def test_a_stock_worker_frees_the_key_of_a_job_whose_task_it_lacks(
+    declare, redis, start_worker, tmp_path
+):
+    (tmp_path / "proj.py").write_text(
+        "import celery_strategies\nfrom tests.support.project import app"
+    )
+    call(declare(unique()))
+    assert redis.client.keys("*:unique*")
+    start_worker(stock=True, pool="solo", project="proj")
+    wait_until(lambda: not redis.client.keys("*:unique*"), "the key is free")

@@ -5,6 +5,7 @@
 --   token, id, queue   the message, its task id and its queue
 --   ref                the reference to the job, once it has a record
 --   list, listed_at    set while the message is in this list of Kombu's, from which a stock worker may take it unseen
+--   clock_offset       by how much the producer's clock was ahead of Redis's (ms)
 --   called_queue       the queue to which the job was first published. If absent, that is `queue`.
 --   eta                when the job is due (ms on the producer's clock), or 0. See unique.get_eta().
 --   has_started        set if the message is a retry, or has returned to Kombu's list after a start

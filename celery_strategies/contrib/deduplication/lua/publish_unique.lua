@@ -34,6 +34,8 @@ end
 local CLOCK_TOLERANCE_MS = 60000
 -- For how long a job in Kombu's list holds its key if nothing shows whether a stock consumer has taken the job.
 local MAX_LISTED_MS = 3600000
+-- How many younger messages may be ahead of a job in Kombu's list, because producers race or their clocks differ.
+local MAX_OVERTAKERS = 100
 -- By how much a job may be due later than a call. Calls with equal countdowns can overtake each other on their way.
 local ETA_TOLERANCE_MS = 1000
 -- That of Kombu's last list.
@@ -47,6 +49,7 @@ local FIELDS = {
   'ref',
   'list',
   'listed_at',
+  'clock_offset',
   'eta',
   'expires_at',
   'deadline',
@@ -58,13 +61,25 @@ claim.called_queue = claim.called_queue or claim.queue
 local is_reserved = claim.token and unique.is_reserved(key, claim.queue)
 local holder = claim.ref and jobs.get(claim.ref)
 
--- Return whether the holder has left Kombu's list: the list is empty, or its next message is much younger. If that
--- message does not show its age, the holder is presumed to have left after some time.
+-- Return whether the holder is among the next messages of Kombu's list.
+local function is_near_front()
+  for position = 1, MAX_OVERTAKERS + 1 do
+    local listed = commands.call_list('LINDEX', claim.list, -position)
+    if not listed or listed:find(claim.token, 1, true) then
+      return listed and true
+    end
+  end
+  return false
+end
+
+-- Return whether the holder has left Kombu's list: the list is empty, or younger messages have reached its front
+-- without the holder. If the next message does not show its age, the holder is presumed to have left after some time.
 local function has_left_list()
   local next_message = commands.call_list('LINDEX', claim.list, -1)
   local sent_at = next_message and tonumber(messages.decode(next_message).properties[constants.SENT_AT_PROPERTY])
   if sent_at then
-    return 1000 * sent_at > claim.listed_at + CLOCK_TOLERANCE_MS
+    local is_younger = 1000 * sent_at > claim.listed_at + (claim.clock_offset or CLOCK_TOLERANCE_MS)
+    return is_younger and not is_near_front()
   end
   return not next_message or clock.now_ms > claim.listed_at + MAX_LISTED_MS
 end
@@ -201,6 +216,6 @@ local destination = keys.kombu_list(queue, request.priority)
 redis.call('LPUSH', destination, message)
 if should_take_key(is_taken) then
   take_key()
-  call('HSET', hash, 'list', destination, 'listed_at', clock.now_ms)
+  call('HSET', hash, 'list', destination, 'listed_at', clock.now_ms, 'clock_offset', request.now_ms - clock.now_ms)
 end
 return { request.id, '' }
