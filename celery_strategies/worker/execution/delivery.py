@@ -48,7 +48,7 @@ from celery_strategies.consumer.outcomes import (
 )
 from celery_strategies.errors import truncate_line
 from celery_strategies.publishing.backlog_limit.runs import begin_run, end_run
-from celery_strategies.publishing.parents import RunningJob
+from celery_strategies.publishing.parents import RunningJob, begin_function, end_function
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.execution.backoff import Backoff, get_max_backoff
 from celery_strategies.worker.execution.cancellation import (
@@ -321,6 +321,7 @@ class TaskDelivery(Delivery):
         if self.context.settings.max_backlog:
             # A retry loses the job's locks, and so starts over.
             begin_run(self.request.task, keeps_checkpoints=not self.locks)
+        begin_function(self.request.task)
         self.hooks.on_call(args, kwargs)
         self.progress = Progress.IN_FUNCTION
 
@@ -332,6 +333,7 @@ class TaskDelivery(Delivery):
         """
         if self.progress is Progress.IN_FUNCTION:
             self.progress = Progress.AFTER_FUNCTION
+        end_function()
         end_run(will_retry=self.has_retried or isinstance(error, Retry))
         try:
             self.hooks.on_return(error)
