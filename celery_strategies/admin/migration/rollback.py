@@ -14,12 +14,13 @@ from celery_strategies.admin.collect.read import collect_snapshot, get_consumed_
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.formatting import format_limit_name
 from celery_strategies.admin.snapshot import Snapshot
-from celery_strategies.broker.models import QueueOptions, is_broadcast_queue
+from celery_strategies.broker.models import QueueOptions, QueueSpec, is_broadcast_queue
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.limits import get_overrides
 from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.partitions import PartitionStore
+from celery_strategies.broker.store.base import PAGE_SIZE
 from celery_strategies.errors import StrategiesError
 from celery_strategies.settings.models import DEFAULT_PARTITION, get_transport_steps
 from celery_strategies.worker.execution.cancellation import report_job
@@ -123,17 +124,22 @@ def merge_levels(
     steps = get_transport_steps(app.conf.broker_transport_options)
     merged, hidden = {}, Counter[str]()
     for queue in queues:
-        configured = set(get_consumed_priorities(app, queue)).difference(steps)
-        # The app may have dropped its levels already. With a custom separator, such a list may be another queue.
-        used = (
-            level
-            for level in store.find_levels(queue)
-            if level not in steps and f"{queue}{store.keys.names.sep}{level}" not in snapshot.queues
-        )
-        if levels := configured.union(used):
+        used = find_priorities(
+            store, snapshot, queue
+        )  # The app may have dropped its levels already.
+        if levels := {*get_consumed_priorities(app, queue), *used}.difference(steps):
             merged[queue] = store.merge_levels(queue, levels, steps)
         hidden[queue] = store.count_backlog(queue, levels).total
     return merged, dict(+hidden)
+
+
+def find_priorities(store: PartitionStore, snapshot: Snapshot, queue: str) -> list[int]:
+    """Return the priorities in which a queue has a list. With a custom separator, one may be another queue instead."""
+    return [
+        priority
+        for priority in store.find_lists(queue)
+        if not priority or f"{queue}{store.keys.names.sep}{priority}" not in snapshot.queues
+    ]
 
 
 def report_jobs(app: Celery, store: PartitionStore, queue: str) -> tuple[int, int]:
@@ -240,9 +246,21 @@ def recover_dead_workers(
     return failed, recovered_queues
 
 
+def undo_partial_hand_back(store: PartitionStore, snapshot: Snapshot, queue: str) -> None:
+    """Classify the jobs that the last worker has handed back, if it has left older ones. Those would follow them."""
+    count = store.count_handed_back(queue)
+    if not (count and store.count_backlog(queue, priorities=()).queued):
+        return
+    for priority in find_priorities(store, snapshot, queue):
+        spec, left = QueueSpec(queue, (priority,)), count
+        while left > 0 and (moved := store.classify(None, spec, min(left, PAGE_SIZE))):
+            left -= moved
+
+
 def rollback_queue(store: PartitionStore, snapshot: Snapshot, queue: str) -> tuple[int, bool]:
     """Move a queue's jobs to Kombu's lists. Return their number, and False if a new worker has interrupted that."""
     old = snapshot.queues[queue].options
+    undo_partial_hand_back(store, snapshot, queue)
     # Without tenants and limits, nothing holds a job back, or takes it out of Kombu's list.
     store.set_queue_options(
         queue,

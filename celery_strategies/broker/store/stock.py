@@ -99,7 +99,12 @@ class StockOperations(BaseStore):
         replies = chain.from_iterable(pages)
         return [[] if isinstance(reply, ResponseError) else reply for reply in replies]
 
-    def find_levels(self, queue: str) -> list[int]:
+    def count_handed_back(self, queue: str) -> int:
+        """Return how many jobs of a queue were handed back since a worker last registered for it."""
+        [count] = self._read_all([("HGET", self.keys.state(queue), "handed_back")])
+        return int(count or 0)
+
+    def find_lists(self, queue: str) -> list[int]:
         """Return the priorities in which a queue has a list. Under a custom separator, it must look like Kombu's."""
         certain = self.keys.get_own_priorities([0])
         oldest = self._read_all(

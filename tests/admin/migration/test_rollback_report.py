@@ -6,6 +6,7 @@ import pytest
 from celery import Celery, chord
 
 from celery_strategies import Client, setup
+from tests.broker.fleet import get_name
 
 
 @pytest.fixture
@@ -111,3 +112,16 @@ def test_a_rollback_names_all_that_stock_workers_ignore(app, send, make_worker, 
         "the weight of acme in jobs",
         "1 stored revoke",
     ]
+
+
+def test_the_jobs_that_were_handed_back_stay_behind_the_older_ones(
+    app, redis, send, make_worker, command
+):
+    worker = make_worker(strategies_fair_share=True, strategies_max_backlog=10)
+    for name in ("b1", "a1", "a2", "a3"):
+        send(name, tenant=name[0], task_id=name)
+    worker.run_sidecar()
+    worker.stop()
+    assert redis.client.llen("jobs") == 1
+    command("rollback")
+    assert [get_name(raw) for raw in redis.client.lrange("jobs", 0, -1)] == ["a3", "a2", "a1", "b1"]

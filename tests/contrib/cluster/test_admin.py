@@ -468,3 +468,19 @@ def test_an_unreachable_partition_is_named_and_the_others_are_shown(
     assert get_metric(app, "slots_wanted", queue="jobs") is None
     assert get_metric(app, "jobs", queue="reports", state="paused") == 1
     assert "which are unreachable: a" in get_page(app, "/queues")
+
+
+@pytest.mark.parametrize("partition", ["default", "a"])
+def test_the_last_worker_hands_back_in_its_partition(
+    app, map_queues, store, send, make_worker, caplog, partition
+):
+    map_queues(**({} if partition == "default" else {"jobs": partition}))
+    worker = make_worker(strategies_fair_share=True)
+    send("a b", tenant="acme")
+    worker.run_sidecar()
+    own = store(partition)
+    assert own.count_backlog("jobs", priorities=()).total == 2
+    worker.stop()
+    assert own.connection.execute("LLEN", own.keys.kombu_list("jobs")) == 2
+    # Stock workers read only the default partition.
+    assert ("leaves in jobs (2)" in caplog.text) == (partition != "default")

@@ -151,7 +151,7 @@ def test_the_trial_the_switch_and_a_rollback_run_each_job_once(runner, server, t
     find_worker("trial").terminate()
     assert wait_for_tenants("back") == {"acme", "bolt"}, "new jobs run before the rollback"
     assert not backlog <= {*read("ends")}
-    runner.run(rollback, "...Stock workers can now see all jobs of trial...", "")
+    runner.run(rollback, "...Stock workers can now see all waiting jobs of trial...", "")
     wait_until(lambda: backlog <= {*read("ends")}, "the stock worker has run the backlog")
     assert not long_jobs & {*read("ends")}
 
