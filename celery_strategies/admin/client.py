@@ -32,7 +32,7 @@ from celery_strategies.admin.explain import Explanation
 from celery_strategies.admin.formatting import build_command, format_pause
 from celery_strategies.admin.jobs.cancel import Cancellation
 from celery_strategies.admin.jobs.custom_states import add_custom_states
-from celery_strategies.admin.jobs.describe import read_runs
+from celery_strategies.admin.jobs.describe import explain_missing_arguments, read_runs
 from celery_strategies.admin.jobs.operation import Operation
 from celery_strategies.admin.jobs.results import read_result
 from celery_strategies.admin.jobs.revokes import is_remembered
@@ -544,8 +544,8 @@ class Client:
                 return "a later job with the same id has succeeded"
             if is_broadcast_queue(job.queue):
                 return "broadcast"
-            if job.stored.record and job.stored.record.fields["failure"].get("redacted"):
-                return "kept without arguments"
+            if reason := explain_missing_arguments(job):
+                return reason
             if job.is_superseded:
                 operation.warnings["superseded: a later job with the same id has succeeded"] += 1
             if warning := rejoin_chord(self.app, job, dry_run=dry_run):

@@ -225,7 +225,9 @@ def test_a_job_whose_arguments_must_not_be_kept_stops_its_sequence_without_them(
     assert not json.loads(failed_job.message)["body"]
     jobs, selector = Client(app), JobSelector(ids=["a2"])
     assert jobs.get_job("a2").task == ("book" if how == "links" else "secret")
-    assert jobs.retry(selector).skipped == {"kept without arguments": 1}
+    [(reason, count)] = jobs.retry(selector).skipped.items()
+    assert reason.startswith("kept without arguments, because of keep_failed=False")
+    assert count == 1
     assert ledger.run(worker) == ""
     assert jobs.delete(selector).changed == 1
     assert ledger.run(worker) == "a3"
