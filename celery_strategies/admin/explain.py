@@ -268,19 +268,25 @@ def _describe_key(job: Job) -> str:
 def _describe_reservation(
     store: PartitionStore, snapshot: Snapshot, tag: DeliveryTag | None
 ) -> str:
-    """Describe which worker holds a job, and what happens to the job if that worker is dead."""
+    """Describe which worker holds a job, and what happens to the job if that worker is silent or dead."""
     if tag is None:
         return "is reserved by a stock worker"
     worker = next((worker for worker in snapshot.workers if worker.id == tag.worker_id), None)
     if worker and not worker.is_alive:
         _, acked_early = store.get_reserved_message(tag)
         description = f"was running on {worker.name}, which is dead"
+        if worker.silent_until:
+            age = format_age(worker.last_heartbeat, snapshot.now)
+            description = f"may still be running on {worker.name}, which has been silent for {age}"
         if acked_early:
             grace = format_duration(worker.get_time_until_failure(snapshot.now), 0)
             return (
                 f"{description}. The job was acknowledged when it started, so it is kept as failed unless the worker "
                 f"returns within about {grace} (see strategies_lost_job_grace)"
             )
+        if worker.silent_until:
+            delay = format_duration(worker.silent_until - snapshot.now, 0)
+            return f"{description}. Unless the worker returns, a live one requeues the job within about {delay}"
         return f"{description}. Any live worker with -P strategies requeues the job"
     run_time = format_duration(snapshot.now - tag.fetched_at_us / 1_000_000)
     return f"has been running on {worker.name if worker else tag.worker_id} for {run_time}"
@@ -611,7 +617,7 @@ class _Explainer:
             envelope, _ = self.store.get_reserved_message(job.delivery_tag)
             message = summarize_message(envelope or {})  # The job may have finished meanwhile.
             task = " ".join(filter(None, (message.task, message.task_id))) or "a job"
-            worker = job.worker if job.worker_is_alive else f"{job.worker} (dead)"
+            worker = job.worker if job.worker_is_alive else f"{job.worker} ({job.worker_status})"
             run_time = format_age(job.started_at, self.snapshot.now)
             descriptions.append(f"{task} on {worker} for {run_time}")
         return format_names(descriptions, len(jobs))

@@ -76,13 +76,15 @@ class RedisConnection:
     """
 
     def __init__(self, connector: Connector, timeout: float) -> None:
-        self._connector = connector
+        self.connector = connector
         self._timeout = timeout
         self._server_index = 0
         self._raw: AbstractConnection | None = None
         self._pending_replies = 0
         self._used_at = 0.0
         self._lock = threading.Lock()
+        #: How often a connection has been opened.
+        self.connect_count = 0
         #: When an attempt to connect has last failed, in ``time.monotonic()`` seconds, and why.
         self.connect_failed_at = 0.0
         self.connect_error = ""
@@ -212,15 +214,16 @@ class RedisConnection:
         data = pack_commands(commands)
         self._used_at = time.monotonic()
         if self._raw is None:
-            self._server_index = self._connector.server_index
+            self._server_index = self.connector.server_index
             try:
                 self._raw = self._open()
             except Exception as error:  # Also from a credential provider.
                 self.connect_failed_at = time.monotonic()
                 self.connect_error = str(error) or type(error).__name__
                 raise ConnectFailed(self.connect_error) from error
+            self.connect_count += 1
         try:
-            if self._server_index != self._connector.server_index:
+            if self._server_index != self.connector.server_index:
                 raise ConnectionError("the worker has switched to another server")
             self._pending_replies += len(commands)
             self._raw.send_packed_command([data], check_health=False)
@@ -230,7 +233,7 @@ class RedisConnection:
 
     def _open(self) -> AbstractConnection:
         """Return a new redis-py connection that is ready for use."""
-        return self._connector.connect(self._timeout)
+        return self.connector.connect(self._timeout)
 
     def _close_after(self, error: Exception) -> ConnectionLost:
         """Disconnect after an I/O error, and return the exception to raise."""

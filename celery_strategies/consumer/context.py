@@ -137,6 +137,7 @@ class WorkerContext(SlotContext):
             tenant_header=settings.fair_key_header if settings.fair_share else "",
             lease=settings.usual_lease,
             short_lease=settings.short_lease,
+            may_be_silent=settings.awaits_silent_workers,
             lost_job_grace=settings.lost_job_grace,
             heartbeat_interval=settings.heartbeat_interval,
             polling_interval=settings.polling_interval,

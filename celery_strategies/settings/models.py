@@ -133,6 +133,7 @@ CheckName = Literal[
     "long jobs",
     "long tasks",
     "memory",
+    "network outages",
     "order",
     "partitions",
     "paused",
@@ -148,6 +149,7 @@ CheckName = Literal[
     "server",
     "setup",
     "signals",
+    "silent worker",
     "starvation",
     "stock workers",
     "stopped",
@@ -214,7 +216,7 @@ class Settings:
         max_deliveries: Process crashes without progress after which a job is kept as failed; 0 means unlimited.
         lease: Length of a worker's lease, in seconds. By default, see ``usual_lease`` and ``short_lease``.
         heartbeat_interval: Seconds between two renewals of the lease. By default, that follows from the lease.
-        lost_job_grace: Seconds for which the started jobs of a worker without a lease are not reported as lost.
+        lost_job_grace: Seconds after a lease for which a silent worker keeps its jobs, and none is reported as lost.
         unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
         history: How many succeeded, cancelled and expired jobs each queue keeps.
         sentinel_pause: Whether workers pause and disconnect all clients of the old primary in a Sentinel failover.
@@ -278,6 +280,11 @@ class Settings:
     def short_lease(self) -> float:
         """The length of the lease while a single active consumer's queue, or a standby, waits for its end."""
         return self.lease or max(DEFAULT_SHORT_LEASE, self.min_lease)
+
+    @property
+    def awaits_silent_workers(self) -> bool:
+        """Whether a worker keeps its jobs beyond its lease while it is connected. An explicit lease is final."""
+        return self.lease is None and self.lost_job_grace > 0
 
     @property
     def min_lease(self) -> float:

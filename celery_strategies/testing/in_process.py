@@ -130,6 +130,7 @@ class InProcessWorker:
         )
         self._sidecar_context = SidecarContext(config, Mock())
         cleanup.enter_context(closing(self._sidecar_context.store))
+        cleanup.enter_context(closing(self._sidecar_context.presence))
 
         stores = StorePool(context.broker)
         with stores.acquire() as store:

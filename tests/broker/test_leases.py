@@ -17,16 +17,16 @@ SINGLE_ACTIVE = {"strategies_single_active_consumer": ["jobs"]}
         ({**SINGLE_ACTIVE, "strategies_lease": 30}, -1, 30, 1),
     ],
 )
-def test_the_job_of_a_silent_worker_runs_again_after_its_lease(
+def test_the_job_of_a_killed_worker_runs_again_after_its_lease(
     clock, make_worker, send, settings, other_priority, lease, delay
 ):
-    silent = make_worker(**{"strategies_lease": None, **settings})
+    killed = make_worker(**{"strategies_lease": None, **settings})
     send("a", "jobs", "late", 600)
-    silent.drain()
+    killed.drain()
     other = make_worker(strategies_consumer_priority=other_priority)
     clock.advance(0.5)
-    silent.run_sidecar()
-    silent.die()
+    killed.run_sidecar()
+    killed.die()
     other.run_for(clock, lease - 1, 0.5)
     assert not other.busy_slots
     other.run_for(clock, 1 + delay, 0.5)

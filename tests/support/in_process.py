@@ -133,7 +133,8 @@ class InProcessWorker(in_process.InProcessWorker):
         self._forget_revokes()
 
     def die(self) -> None:
-        """Vanish without a word to Redis, as when the machine fails. Running jobs stay reserved."""
+        """Vanish without a word to Redis, as when the container is killed. Running jobs stay reserved."""
+        self._sidecar_context.presence.close()
         for request in self.requests.values():
             state.task_ready(request)
         self.slots = []

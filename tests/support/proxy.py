@@ -55,10 +55,15 @@ class Proxy:
         """Make new connections fail, until the next :meth:`redirect`. The existing ones still work."""
         self.redirect(1)  # Nothing listens on this port.
 
-    def blackhole(self) -> None:
-        """Silently drop all traffic on the existing connections. New connections still work."""
+    def blackhole(self, port: int | None = None) -> None:
+        """Silently drop all traffic on the existing connections, or on the one that Redis sees coming from a port.
+
+        New connections still work.
+        """
         with self._lock:
-            self._blackholed.update(self._peers)
+            for end, peer in self._peers.items():
+                if port in (None, end.getsockname()[1]):
+                    self._blackholed.update((end, peer))
 
     def close(self) -> None:
         """Stop the thread, and close all connections."""

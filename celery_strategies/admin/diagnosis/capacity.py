@@ -14,7 +14,7 @@ from celery_strategies.admin.diagnosis.crowding import Crowding, Waiter, find_cr
 from celery_strategies.admin.diagnosis.factors import LONG_SHARE, explain_backlog
 from celery_strategies.admin.diagnosis.factors.models import MIN_WAIT, Backlog, Run, WaitingJob
 from celery_strategies.admin.diagnosis.outbreaks import Outcomes, find_retry_storms
-from celery_strategies.admin.diagnosis.slot_history import SlotHistory, is_silent
+from celery_strategies.admin.diagnosis.slot_history import SlotHistory, is_overdue
 from celery_strategies.admin.formatting import (
     build_command,
     format_count,
@@ -67,7 +67,7 @@ def check_capacity(store: PartitionStore, snapshot: Snapshot, _: Poll) -> Iterat
     others = [
         worker
         for worker in snapshot.workers
-        if worker.id not in reported and not is_silent(worker, snapshot.now)
+        if worker.id not in reported and not is_overdue(worker, snapshot.now)
     ]
     yield from _check_hanging_jobs(store, snapshot, others)
 
@@ -88,7 +88,7 @@ def find_unexplained_crowding(
 
 def _get_workers(snapshot: Snapshot, queue: Queue) -> list[RegisteredWorker]:
     """Return the workers that take a queue's jobs. One that was killed a moment ago is still a consumer."""
-    return [worker for worker in queue.consumers if not is_silent(worker, snapshot.now)]
+    return [worker for worker in queue.consumers if not is_overdue(worker, snapshot.now)]
 
 
 def _lacks_slots(workers: list[RegisteredWorker], ready: int) -> bool:
@@ -173,7 +173,7 @@ def _read_backlog(
         for summary in summaries
     ]
     waiting = sum(job_list.total for job_lists in lists for job_list in job_lists)
-    live = [worker for worker in snapshot.workers if not is_silent(worker, snapshot.now)]
+    live = [worker for worker in snapshot.workers if not is_overdue(worker, snapshot.now)]
     return Backlog(
         now=snapshot.now,
         queues=[queue.name for queue in sorted(queues, key=lambda queue: -queue.counts.waiting)],

@@ -13,7 +13,7 @@ from celery_strategies.settings import Settings
 from celery_strategies.worker.checks.registry import Finding, register
 
 #: About how many connections a worker has besides those of its slots.
-WORKER_CONNECTIONS = 9
+WORKER_CONNECTIONS = 10
 MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers or slots"
 
 

@@ -15,7 +15,7 @@ from celery_strategies.admin.connection import connect, describe_errors
 from celery_strategies.admin.diagnosis.connections import MAX_CLIENTS_HINT
 from celery_strategies.admin.diagnosis.consumers import check_ordered_queues
 from celery_strategies.admin.diagnosis.memory import check_full_server
-from celery_strategies.admin.diagnosis.probes import check_subscription
+from celery_strategies.admin.diagnosis.probes import check_presence, check_subscription
 from celery_strategies.admin.diagnosis.versions import check_versions
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.partitions import PartitionStore
@@ -120,6 +120,7 @@ class Checker:
             yield from (finding for scope in of_server for finding in run(scope, store))
         if "probe" in scopes:
             yield from check_subscription(self.app)
+            yield from check_presence(self.settings, store)
         snapshot = snapshot or add_authors(store, collect_snapshot(self.app, store, thorough=True))
         yield from run("jobs", snapshot)
         poll = partial(self._poll, [worker.name for worker in snapshot.workers if worker.is_alive])

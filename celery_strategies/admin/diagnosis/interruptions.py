@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
 
-from celery_strategies.admin.diagnosis.slot_history import is_silent
+from celery_strategies.admin.diagnosis.slot_history import is_overdue
 from celery_strategies.admin.formatting import (
     build_command,
     format_age,
@@ -73,17 +73,21 @@ def check_workers(snapshot: Snapshot) -> Iterator[Finding]:
         yield Finding.warning(
             "restarts", message, "read the logs of the worker and of its process manager"
         )
+    if silent := [worker for worker in snapshot.workers if worker.status == "silent"]:
+        message, jobs = _describe_absence(silent, snapshot.now)
+        remaining = max(worker.silent_until or 0 for worker in silent) - snapshot.now
+        message += (
+            ". Redis still has a connection, so a network outage may be the cause, and the jobs may be running. "
+            f"They keep their locks and permits for up to {format_duration(remaining, 0)} more"
+        )
+        hint = "check the machine and its network. If the machine is gone, start another worker"
+        yield Finding.warning("silent worker", message, hint).affecting(jobs)
     if dead := [
-        worker for worker in snapshot.workers if not worker.is_alive and worker.name not in starts
+        worker
+        for worker in snapshot.workers
+        if worker.status == "dead" and worker.name not in starts
     ]:
-        age = format_age(max(worker.last_heartbeat for worker in dead), snapshot.now)
-        jobs = sum(len(worker.running_jobs) for worker in dead)
-        message = f"{dead[0].name} has sent no heartbeat for {age}, and holds {format_count(jobs)}"
-        if len(dead) > 1:
-            listed = format_names([worker.name for worker in dead])
-            message = (
-                f"{listed} have sent no heartbeat for at least {age}, and hold {format_count(jobs)}"
-            )
+        message, jobs = _describe_absence(dead, snapshot.now)
         hint = "read the logs of the worker and of its machine, and start it again if it is not replaced"
         if jobs:
             has_live_peer = all(_has_live_peer(snapshot, worker) for worker in dead)
@@ -91,6 +95,16 @@ def check_workers(snapshot: Snapshot) -> Iterator[Finding]:
             if not has_live_peer:
                 hint = "start a worker with -P strategies, or for stock workers run `celery strategies rollback`"
         yield Finding.warning("dead worker", message, hint).affecting(jobs)
+
+
+def _describe_absence(workers: list[RegisteredWorker], now: float) -> tuple[str, int]:
+    """Say for how long some workers have sent no heartbeat. Also return the number of their jobs."""
+    age = format_age(max(worker.last_heartbeat for worker in workers), now)
+    jobs = sum(len(worker.running_jobs) for worker in workers)
+    names = format_names([worker.name for worker in workers])
+    if len(workers) == 1:
+        return f"{names} has sent no heartbeat for {age}, and holds {format_count(jobs)}", jobs
+    return f"{names} have sent no heartbeat for at least {age}, and hold {format_count(jobs)}", jobs
 
 
 def _has_live_peer(snapshot: Snapshot, worker: RegisteredWorker) -> bool:
@@ -126,7 +140,7 @@ def _describe_fate(dead: list[RegisteredWorker], now: float, *, has_live_peer: b
 def count_restarts(snapshot: Snapshot) -> Counter[str]:
     """Return how often each worker that keeps restarting has lately started, by name."""
     lives = defaultdict[str, list[WorkerUsage]](list)
-    running = {worker.id for worker in snapshot.workers if not is_silent(worker, snapshot.now)}
+    running = {worker.id for worker in snapshot.workers if not is_overdue(worker, snapshot.now)}
     for worker_id, worker in sorted(
         snapshot.worker_usage.items(), key=lambda item: item[1].started_at
     ):

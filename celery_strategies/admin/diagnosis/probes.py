@@ -9,11 +9,12 @@ from celery import Celery
 from kombu.exceptions import KombuError
 
 from celery_strategies.admin.repair import repair_store
-from celery_strategies.broker.connection import ResponseError, is_out_of_memory
+from celery_strategies.broker.connection import ConnectionLost, ResponseError, is_out_of_memory
 from celery_strategies.broker.operations import diagnostics
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.broker.probe import UnsupportedServer, probe_server
 from celery_strategies.broker.refusals import describe_refusal
+from celery_strategies.settings import Settings
 from celery_strategies.worker.checks.registry import Finding, register
 from celery_strategies.worker.checks.server import OUT_OF_MEMORY
 
@@ -36,6 +37,21 @@ def check_commands(store: PartitionStore) -> Iterator[Finding]:
     except ResponseError as error:
         hint = "allow HELLO, CLIENT TRACKING and BZPOPMIN if the server has them, or silence this check"
         yield Finding.warning("polling", f"idle workers must poll: {error}", hint)
+
+
+def check_presence(settings: Settings, store: PartitionStore) -> Iterator[Finding]:
+    """Warn if the server keeps workers from telling a worker that is cut off from one that was killed."""
+    if not settings.awaits_silent_workers:
+        return
+    try:
+        diagnostics.probe_presence(store)
+    except ConnectionLost:
+        return  # Other checks report a server that is unreachable, or has no connection left.
+    except ResponseError as error:
+        if not describe_refusal(error):  # Other checks report a server that is full, for example.
+            message = f"a worker that is cut off loses its jobs with its lease, so they can run twice: {error}"
+            hint = f"allow SUBSCRIBE, PUBSUB NUMSUB and the channels {store.keys.worker('*')}, or silence this check"
+            yield Finding.warning("network outages", message, hint)
 
 
 def check_subscription(app: Celery) -> Iterator[Finding]:

@@ -44,7 +44,7 @@ class Loss(NamedTuple):
     new: list[str]
 
 
-def is_silent(worker: RegisteredWorker, now: float) -> bool:
+def is_overdue(worker: RegisteredWorker, now: float) -> bool:
     """Return whether a worker has stopped sending heartbeats. It counts as alive until its lease expires."""
     return now - worker.last_heartbeat > max(MIN_SILENCE, MAX_SILENCE * worker.lease)
 
@@ -89,7 +89,7 @@ class SlotHistory:
             item for part in intervals for item in part.workers.items() if item[0] not in standby
         ]
         for worker in consumers.values():
-            seen_at = worker.last_heartbeat if is_silent(worker, now) else math.inf
+            seen_at = worker.last_heartbeat if is_overdue(worker, now) else math.inf
             latest = WorkerUsage(
                 name=worker.name, slots=worker.slots, started_at=worker.started_at, seen_at=seen_at
             )

@@ -63,6 +63,10 @@ class WorkerInfo:
     time_limit: float | None = None
     #: The name of the Celery app. None for a Kombu consumer.
     app: str | None = None
+    #: Whether the worker is to keep its jobs beyond its lease while Redis has its connection.
+    may_be_silent: bool = False
+    #: The channel of the sidecar's subscription, if it has had one. See ``_presence.lua``.
+    presence_channel: str = ""
 
     def encode(self) -> str:
         """Return the description as JSON."""
@@ -93,7 +97,7 @@ class HeartbeatReply(NamedTuple):
     lease_id: int
     #: Changes whenever Redis has lost all data. 0 until a worker with slots has registered.
     epoch: int
-    #: The names, by id, of workers whose lease has expired.
+    #: The names, by id, of workers whose lease has expired, and that are not silent.
     stale_workers: Mapping[str, str]
     locks: LockState
     #: The queues whose single active consumer is another worker.
@@ -108,6 +112,8 @@ class HeartbeatReply(NamedTuple):
     problems: list[str]
     #: The queues whose options have changed, and for which the worker must call ``unblock_tenants``.
     queues_to_unblock: list[str]
+    #: For each worker that this heartbeat has found silent, by name: the seconds for which it keeps its jobs at most.
+    silent_workers: Mapping[str, float]
 
 
 class Marker(Enum):

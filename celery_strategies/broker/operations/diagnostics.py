@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import uuid
 from collections.abc import Iterable
+from contextlib import closing
 from typing import Any
 
 from celery_strategies.broker.batching import scan_keys
+from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.store import OperatorStore
+from celery_strategies.broker.presence import Subscription, get_presence_channel
 from celery_strategies.broker.publish import get_plain_client
 from celery_strategies.broker.store import Store
 
@@ -57,6 +60,18 @@ def probe_client_tracking(store: Store) -> None:
     store.connection.execute("CLIENT", "TRACKING", "ON")
     store.connection.execute("CLIENT", "TRACKING", "OFF")
     store.connection.execute("BZPOPMIN", store.keys.nothing, 0.01)
+
+
+def probe_presence(store: Store) -> None:
+    """Check that a worker can subscribe to its channel, and that scripts see that.
+
+    Raises:
+        ResponseError: The server, a proxy or an ACL refuses one of the two.
+    """
+    channel = get_presence_channel(store.keys, f"doctor-{uuid.uuid4().hex[:8]}", 1)
+    with closing(Subscription(store.connection.connector, channel, REPLY_TIMEOUT)):
+        if not store.run_script("is_subscribed", channel):
+            raise ResponseError("PUBSUB NUMSUB is refused in a script, or misses a subscriber")
 
 
 def probe_subscription(connection: Any, exchange: str) -> None:

@@ -17,11 +17,16 @@ class RunningJob(StoredReservation):
     """A job that a slot has reserved."""
 
     worker: str
-    #: If False, the job stays reserved until a live worker recovers it.
-    worker_is_alive: bool
+    #: `alive`, `silent` or `dead`.
+    worker_status: str
     started_at: float
     #: Whether it was acked when it started, as without ``acks_late``. It is then never requeued.
     is_acked: bool
+
+    @property
+    def worker_is_alive(self) -> bool:
+        """If not, the job stays reserved until its worker returns, or a live worker recovers it."""
+        return self.worker_status == "alive"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,14 +36,18 @@ class RegisteredWorker(WorkerInfo):
     id: str
     last_heartbeat: float
     is_alive: bool
-    #: For a dead worker whose other jobs were requeued: when its acked jobs fail, as Unix time.
+    #: For a worker without a lease whose grace period has begun: when its acked jobs fail, as Unix time.
     grace_ends_at: float | None
+    #: For a silent worker: until when it keeps its jobs, as Unix time. See ``_presence.lua``.
+    silent_until: float | None
     running_jobs: list[RunningJob]
     task_names: frozenset[str] = field(repr=False)
 
     @property
     def status(self) -> str:
-        """`starting`, `alive`, `stopping` or `dead`."""
+        """`starting`, `alive`, `stopping`, `silent` or `dead`."""
+        if self.silent_until:
+            return "silent"
         if not self.is_alive:
             return "dead"
         if self.stopping:
@@ -46,9 +55,9 @@ class RegisteredWorker(WorkerInfo):
         return "alive" if self.ready else "starting"
 
     def get_time_until_failure(self, now: float) -> float:
-        """Return in how many seconds a dead worker's acked jobs will have failed, if another worker runs.
+        """Return in how many seconds the acked jobs of a worker without a lease will have failed, if another one runs.
 
-        The grace period begins when that worker finds this one dead, which can take it one lease.
+        The grace period begins when that worker finds the lease expired, which can take it one lease.
         """
         if self.grace_ends_at is None:
             return self.lease + self.lost_job_grace
@@ -56,7 +65,7 @@ class RegisteredWorker(WorkerInfo):
 
 
 def get_workers(store: Store, now: float) -> list[RegisteredWorker]:
-    """Return all registered workers, including dead ones that are not yet recovered."""
+    """Return all registered workers, including silent ones, and dead ones that are not yet recovered."""
     keys = store.keys
     workers = []
     for member, score in dict(store.scan_items("ZSCAN", keys.workers)).items():
@@ -67,12 +76,16 @@ def get_workers(store: Store, now: float) -> list[RegisteredWorker]:
         lease_ms = float(fields.get(b"lease_ms") or 1000 * info.lease)
         is_missing = b"missing" in fields
         is_alive = now < lease_expiry and not is_missing
+        silent_until, silent_since = 0, 0
+        if now >= lease_expiry and not is_missing:
+            silent_until, silent_since = store.run_script("read_silence", worker_id)
+        grace_ends_at = silent_since / 1000 + info.lost_job_grace if silent_since else None
         held = [StoredReservation.parse(fields[slot]) for slot in fields if slot.isdigit()]
         jobs = [
             RunningJob(
                 **vars(reservation),
                 worker=info.name,
-                worker_is_alive=is_alive,
+                worker_status="alive" if is_alive else "silent" if silent_until else "dead",
                 started_at=reservation.delivery_tag.fetched_at,
                 is_acked=reservation.delivery_tag.encode().encode() not in fields,
             )
@@ -84,7 +97,8 @@ def get_workers(store: Store, now: float) -> list[RegisteredWorker]:
                 id=worker_id,
                 last_heartbeat=lease_expiry - lease_ms / 1000,
                 is_alive=is_alive,
-                grace_ends_at=lease_expiry if is_missing else None,
+                grace_ends_at=lease_expiry if is_missing else grace_ends_at,
+                silent_until=silent_until / 1000 or None,
                 running_jobs=jobs,
                 task_names=_parse_task_names(fields.get(b"tasks", b"[]")),
             )

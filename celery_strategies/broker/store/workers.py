@@ -76,6 +76,7 @@ class WorkerOperations(BaseStore):
             reply["needs_refresh"],
             list(reply["problems"]),
             list(reply["queues_to_unblock"]),
+            reply["silent_workers"],
         )
 
     def unregister(

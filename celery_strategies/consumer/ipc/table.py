@@ -65,6 +65,8 @@ class WorkerState(SharedStruct):
     #: From the last heartbeat: see ``HeartbeatReply``.
     lease_id: int
     epoch: int
+    #: The number of the last subscription of any of the worker's sidecars. See ``sidecar/presence.py``.
+    presence_number: int
     has_unreported_jobs: bool
     #: The server of the broker URL's failover list to which the main process has connected.
     server_index: int

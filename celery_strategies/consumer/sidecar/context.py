@@ -12,6 +12,7 @@ from celery_strategies.broker.models import QueueSpec
 from celery_strategies.consumer.ipc.credentials import CredentialRelay
 from celery_strategies.consumer.ipc.notices import NoticeWriter
 from celery_strategies.consumer.ipc.shared import SharedState, WorkerConfig
+from celery_strategies.consumer.sidecar.presence import Presence
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,7 @@ class SidecarConfig:
 
 
 class SidecarContext(SharedState):
-    """The sidecar's handles on the worker's shared state, and its store."""
+    """The sidecar's handles on the worker's shared state, its store and its subscription."""
 
     def __init__(self, config: SidecarConfig, notices: NoticeWriter) -> None:
         """Attach to the worker's inherited files, and create a store that connects on first use."""
@@ -51,6 +52,7 @@ class SidecarContext(SharedState):
         #: Short enough to renew the lease over a new connection after one has gone silent.
         self.socket_timeout = (self.info.short_lease or self.info.lease) / 3
         self.store = self.broker.open_store(timeout=self.socket_timeout)
+        self.presence = Presence(self, self.broker, self.store, self.socket_timeout)
 
     @property
     def queue_names(self) -> tuple[str, ...]:

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from celery_strategies.broker.models import HeartbeatReply, LockState, QueueOptions
+from celery_strategies.broker.presence import get_presence_channel
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.ipc.shared import ERROR_LOG_INTERVAL, WorkerConfig
 from celery_strategies.consumer.ipc.table import Phase, SlotTable
@@ -30,6 +31,7 @@ def send_heartbeat(
 
     Stores the reply's lease id and epoch in *table*.
     """
+    number = table.worker.presence_number
     info = replace(
         config.info,
         queues=tuple(queues),
@@ -37,6 +39,9 @@ def send_heartbeat(
         ready=table.is_ready(),
         stopping=table.worker.stopping,
         is_candidate=table.worker.is_candidate,
+        presence_channel=get_presence_channel(store.keys, config.worker_id, number)
+        if number
+        else "",
     )
     # Read first, because the heartbeat lets the slots fetch new jobs.
     previous_lease = table.worker.lease_id
@@ -109,6 +114,7 @@ class Heartbeat:
         table.worker.has_failed_call = False
         self._sent_stopping = table.worker.stopping
         if get_process_state(context.info.pid) == "T":
+            context.presence.close()  # Its jobs do not go on, and it may stay suspended for long.
             return None
         fetch_count = table.count_fetches()
         is_fetching = fetch_count != self._fetch_count
@@ -133,12 +139,20 @@ class Heartbeat:
             spread = random.uniform(MIN_HEARTBEAT_INTERVAL, reply.interval)
             self.next_run = now + (spread if self._is_first else reply.interval)
             self._is_first = False
+        if context.presence.on_heartbeat():
+            self.next_run = 0.0
         table.worker.next_heartbeat_at = self.next_run
         if reply.locks != self._sent_locks:
             self._sent_locks = reply.locks
             context.notices.send(reply.locks)
             context.dormancy.note_activity()  # The main process must read that notice.
         self._log_problems(reply.problems, now)
+        for name, seconds in reply.silent_workers.items():
+            logger.warning(
+                "Worker %s is silent, but may only be cut off from Redis. It keeps its jobs for up to %.0f s more",
+                name,
+                seconds,
+            )
         return reply
 
     def _is_running_job(self) -> bool:

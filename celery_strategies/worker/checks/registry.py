@@ -40,6 +40,7 @@ ADVICE: frozenset[Kind] = frozenset(
         "fair share",
         "limits",
         "long tasks",
+        "network outages",
         "order",
         "persistence",
         "polling",
@@ -88,7 +89,7 @@ class Finding:
             not self.is_error,
             self.check != "restarts",
             -self.jobs,
-            self.check != "dead worker",
+            self.check not in ("dead worker", "silent worker"),
             self.check != "memory",
             not self.target,
         )

@@ -3,13 +3,15 @@
 -- The result is kept in the worker's hash as its `registration`, on which later heartbeats rely:
 --   digest, revision, expires_at  it holds for this description of the worker and this revision, until a time (ms)
 --   preferred                     and while these workers, behind which this one stands by, send heartbeats
---   lease_ms, interval_ms   the worker's lease, and its heartbeat interval
+--   lease_ms, interval_ms         the worker's lease, and its heartbeat interval
+--   presence                      see _presence.lua
 --   standby                       the queues on which it is a standby
 --   single_active                 its queues with a single active consumer
 --   competitors                   the most other consumers that any of its queues has
 local declarations = require('declarations')
 local limits = require_lazily('limits')
 local locks = require('locks')
+local presence = require('presence')
 local queues = require('queues')
 local workers = require('workers')
 
@@ -156,14 +158,15 @@ local function count_consumers(queue_names)
   return most
 end
 
--- Return a worker's lease in seconds. A long one survives a hiccup of the network. But the running job of a single
--- active consumer holds up its whole queue, and a standby is there to take over soon.
+-- Return a worker's lease (ms), and its `presence`. A long lease survives a hiccup of the network. But the running job
+-- of a single active consumer holds up its whole queue, and a standby is there to take over soon.
 local function choose_lease(info, single_active)
   local is_awaited = #single_active > 0
   for _, queue in ipairs(info.queues) do
     is_awaited = is_awaited or has_standby(queue, info.consumer_priority)
   end
-  return is_awaited and tonumber(info.short_lease) or info.lease
+  local lease_ms = math.floor(1000 * (is_awaited and tonumber(info.short_lease) or info.lease))
+  return lease_ms, presence.describe(info, lease_ms, is_awaited)
 end
 
 -- Return whether one of a worker's queues has a consumer of another priority. A dead one counts until it is recovered.
@@ -217,13 +220,15 @@ function registration.register(worker_id, request)
   local queues_to_unblock = declare_options(worker_id, info, consumed, request.options)
   local standby, preferred = update_standby(worker_id, info, consumed)
   local single_active = release_surplus_locks(worker_id, info.queues, standby)
+  local lease_ms, own_presence = choose_lease(info, single_active)
   local result = {
     digest = request.digest,
     revision = redis.call('MGET', keys.revision)[1],
     -- The reply may be lost, so the worker must ask again until the queues are unblocked.
     expires_at = #queues_to_unblock == 0 and clock.now_ms + TTL_MS + #consumed * TTL_PER_QUEUE_MS or 0,
     preferred = preferred,
-    lease_ms = math.floor(choose_lease(info, single_active) * 1000),
+    lease_ms = lease_ms,
+    presence = own_presence,
     interval_ms = choose_interval_ms(info, single_active),
     standby = standby,
     single_active = single_active,

@@ -8,6 +8,7 @@
 -- Errors: LAYOUT if the data layout has an unknown version, or a worker with an older one has a lease
 -- Safe to repeat: the call only overwrites state.
 local layout = require('layout')
+local presence = require_lazily('presence')
 local workers = require('workers')
 
 local worker_id = ARGV[2]
@@ -122,8 +123,10 @@ end
 -- does not notice an outage between two of its heartbeats. So it ignores the leases that have ended in that time, whose
 -- workers may be about to reconnect. And a new worker may be the first to reach a server that was down, so it gives
 -- each of the others one lease: its own, or the other's if that is shorter.
+-- Silent workers are left out. The second result has the seconds until the deadline, by name, of the newly silent ones.
 local function find_stale_workers(interval_ms)
   local stale = {}
+  local silent = {}
   local latest = now - (interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS)
   for _, id in ipairs(call('ZRANGEBYSCORE', keys.workers, '-inf', latest, 'LIMIT', 0, MAX_STALE_WORKERS)) do
     -- After a step of the clock, a worker with a long interval needs longer than the grace period for its heartbeat.
@@ -132,10 +135,15 @@ local function find_stale_workers(interval_ms)
     local lease_ms = math.min(tonumber(call('HGET', keys.worker(id), 'lease_ms')) or 0, registration.lease_ms)
     local has_had_time = now >= (tonumber(joined_at) or 0) + lease_ms
     if has_had_time and now >= grace_until + its_interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS then
-      stale[id] = info.name or id
+      local deadline = presence.get_deadline(id)
+      if not deadline then
+        stale[id] = info.name or id
+      elseif presence.mark_silent(id) then
+        silent[info.name or id] = (deadline - now) / 1000
+      end
     end
   end
-  return stale
+  return stale, silent
 end
 
 if not encoded_info and not is_registration_current() then
@@ -165,13 +173,17 @@ if encoded_info then
   })
 end
 local interval_ms = registration.interval_ms
-local may_recover = renew_lease(interval_ms)
+local stale_workers, silent_workers = {}, {}
+if renew_lease(interval_ms) then
+  stale_workers, silent_workers = find_stale_workers(interval_ms)
+end
 local held, locked_by_others = refresh_locks()
 return cjson.encode({
   lease_id = lease_id,
   epoch = (epoch or call('GET', keys.epoch) or ''):match('^%d+$') or 0,
   interval_ms = interval_ms,
-  stale_workers = may_recover and find_stale_workers(interval_ms) or {},
+  stale_workers = stale_workers,
+  silent_workers = silent_workers,
   held = held,
   locked_by_others = locked_by_others,
   standby = registration.standby,

@@ -3,6 +3,7 @@
 -- A stale worker may only be cut off from Redis. Its jobs that were acked early cannot run elsewhere, so nothing is
 -- gained by failing them at once. They are detached, and the worker stays listed as missing for its `lost_job_grace`.
 -- If it returns, its slots settle those jobs as usual. Otherwise it becomes stale again, and they are kept as failed.
+-- The time for which the worker was silent counts toward that grace period: see _presence.lua.
 -- ARGV: prefix, worker id, only if stale (0 or 1), then optionally (see Store.unregister): max deliveries, stages
 --   (JSON), delivery tags (JSON array; by default, the call reads all reservations and takes the newest)
 -- Returns: {jobs requeued, failed jobs, 1 if all given tags are settled}, or nil if the worker is unknown, or must be
@@ -12,6 +13,7 @@ local backlog = require('backlog')
 local budget = require('budget')
 local failed_jobs = require('failed_jobs')
 local limits = require('limits')
+local presence = require('presence')
 local queues = require('queues')
 local reservations = require('reservations')
 local runs = require('runs')
@@ -37,8 +39,9 @@ local info = workers.get_info(worker_id)
 -- A worker that is killed during its shutdown counts against no job: a long job may outlast many deploys.
 local crashed = max_deliveries and not info.stopping
 
-local grace_ms = math.floor(1000 * (info.lost_job_grace or 0))
-local may_return = only_if_stale and grace_ms > 0 and call('HEXISTS', worker_key, 'missing') == 0
+local grace_start = presence.get_silent_since(worker_id) or clock.now_ms
+local grace_end = grace_start + math.floor(1000 * (info.lost_job_grace or 0))
+local may_return = only_if_stale and grace_end > clock.now_ms and call('HEXISTS', worker_key, 'missing') == 0
 
 -- Return how far a reserved job got, as a JobStage. Without a known stage, it may have started.
 local function get_stage(reservation)
@@ -145,10 +148,9 @@ end
 
 -- Keep the worker listed, as one that consumes nothing, until the grace period ends.
 local function mark_missing()
-  local deadline = clock.now_ms + grace_ms
   call('HSET', worker_key, 'missing', 1)
-  call('HINCRBY', worker_key, 'lease_ms', deadline - lease_expiry) -- Readers compute the last heartbeat from this.
-  call('ZADD', keys.workers, deadline, worker_id)
+  call('HINCRBY', worker_key, 'lease_ms', grace_end - lease_expiry) -- Readers compute the last heartbeat from this.
+  call('ZADD', keys.workers, grace_end, worker_id)
 end
 
 local function remove_worker()
