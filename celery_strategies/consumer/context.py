@@ -196,7 +196,7 @@ class WorkerContext(SlotContext):
         return SidecarProcess(config, self.table.worker)
 
     def supervise_sidecar(self) -> None:
-        """Keep the sidecar running, and while it starts, wake slots and renew the lease in its place."""
+        """Keep the sidecar running. While it starts, wake slots, renew the lease and promote due jobs in its place."""
         self.sidecar.supervise()
         worker = self.table.worker
         if worker.sidecar_started or worker.stopped:
@@ -207,9 +207,10 @@ class WorkerContext(SlotContext):
         self.dormancy.note_activity()
         if self.table.has_idle_slot():
             self.slot_wakeup.notify()
-        if time.monotonic() >= self._next_heartbeat:
-            with suppress(*REDIS_ERRORS):  # The sidecar keeps trying, and logs the error.
+        with suppress(*REDIS_ERRORS):  # The sidecar keeps trying, and logs the error.
+            if time.monotonic() >= self._next_heartbeat:
                 self._send_heartbeat(self.queues)
+            self.store.promote_scheduled(queue.name for queue in self.queues)
 
     def _send_heartbeat(self, queues: Mapping[QueueSpec, QueueOptions]) -> None:
         """Send a heartbeat from the main process that declares these queues."""

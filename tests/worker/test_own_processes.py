@@ -25,6 +25,10 @@ sys.path.append(pathlib.Path("elsewhere"))
 """
 #: Breaks the sidecar alone.
 SITE_WITHOUT_SIDECAR = "import sys; sys.modules['celery_strategies.consumer.sidecar.main'] = None"
+#: Keeps the sidecar loading for ever.
+SITE_WITH_SLOW_SIDECAR = (
+    "import os, signal; 'STRATEGIES_SIDECAR_PATH' in os.environ and signal.pause()"
+)
 PROJECT_WITH_THREADS = """
 import threading
 from tests.support.project import app, write
@@ -71,6 +75,16 @@ def test_the_sidecar_starts_whatever_the_app_puts_first_on_the_path(
     send("later", countdown=0.5)
     assert log.wait(1) == ["later"]
     assert "sidecar" not in worker.log()
+
+
+@pytest.mark.parametrize("pool", ["prefork", "solo", "gevent"])
+def test_a_countdown_does_not_wait_for_the_sidecar_to_load(start_worker, send, log, tmp_path, pool):
+    (tmp_path / "sitecustomize.py").write_text(SITE_WITH_SLOW_SIDECAR)
+    env = {"PYTHONPATH": os.pathsep.join([str(tmp_path), PYTHONPATH])}
+    start_worker(pool=pool, env=env, wait=False).wait_for_line(" ready.")
+    send("later", countdown=2)
+    send("now")
+    assert log.wait(2) == ["now", "later"]
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
