@@ -14,7 +14,11 @@ from celery_strategies.consumer.sidecar import heartbeat, presence
 from tests.support.proxy import Proxy
 from tests.support.waiting import wait_until
 
-ACL_RULES = {"subscription": ["-subscribe"], "channel": ["resetchannels", "&strategies-doctor"], "count": ["-pubsub"]}
+ACL_RULES = {
+    "subscription": ["-subscribe"],
+    "channel": ["resetchannels", "&strategies-doctor"],
+    "count": ["-pubsub"],
+}
 
 
 @pytest.fixture

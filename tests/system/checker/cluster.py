@@ -149,7 +149,7 @@ class Cluster:
         return all(worker.is_ready for worker in self.workers)
 
     def find_pids(self, worker: Worker, part: str) -> list[int]:
-        """Return a worker's ``main`` process, its ``sidecar``, a ``child`` (preferably busy) or its ``container``."""
+        """Return a worker's ``main`` process, its ``sidecar``, a ``child`` (preferably busy), or else all."""
         family = [pid for pid, root in self.monitor.find_processes().items() if root == worker.pid]
         commands = {pid: read_proc(f"{pid}/cmdline") for pid in family if pid != worker.pid}
         sidecars = [
@@ -158,7 +158,7 @@ class Cluster:
         children = [pid for pid in commands if commands[pid] and pid not in sidecars]
         children.sort(key=lambda pid: pid not in worker.running.values())
         main = [pid for pid in family if pid == worker.pid]
-        return {"main": main, "sidecar": sidecars, "child": children[:1], "container": family}[part]
+        return {"main": main, "sidecar": sidecars, "child": children[:1]}.get(part, family)
 
     def get_primaries(self) -> list[RedisServer]:
         """Return the servers that have the broker's keys."""

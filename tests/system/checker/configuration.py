@@ -26,13 +26,18 @@ FaultKind: TypeAlias = Literal[
     "deploy", "old_worker", "term_container", "redis_reshard",
     "silent:outlasted", "redis_freeze", "redis_full:results", "redis_expiry", "redis_full:nearly",
     "redis_failover:sentinel_planned", "redis_failover:sentinel_crash",
+    "silent:survived", "kill_machine",
 ]  # fmt: skip
 #: A field of :class:`Configuration` and one of its values.
 Choice: TypeAlias = tuple[str, object]
 
+#: The seeds with a default lease get these too. Unlike ``cut`` and ``kill_container``, they leave the sockets open.
+OPEN_SOCKET_FAULTS: tuple[FaultKind, ...] = ("silent:survived", "kill_machine")
 #: Those that are drawn for a single server.
 FAULT_KINDS = tuple(
-    kind for kind in get_args(FaultKind) if kind not in ("redis_reshard", "redis_full:nearly")
+    kind
+    for kind in get_args(FaultKind)
+    if kind not in ("redis_reshard", "redis_full:nearly", *OPEN_SOCKET_FAULTS)
 )
 #: One in this many seeds ends with a flood on a nearly full Redis.
 NEARLY_FULL_INTERVAL = 3
@@ -166,6 +171,16 @@ class Configuration:
         return "default" if self.stock_worker else "a"
 
     @property
+    def has_default_lease(self) -> bool:
+        """Whether ``lease`` replaces the package's default, so that a silent worker keeps its jobs for the grace."""
+        return self.lost_job_grace > 0 and self.seed % 2 == 1
+
+    @property
+    def max_recovery(self) -> float:
+        """The seconds after which the jobs of any dead worker have been recovered."""
+        return 2 * self.lease + self.lost_job_grace + 6
+
+    @property
     def has_sentinel(self) -> bool:
         """Whether the clients find the broker through a Sentinel."""
         return any(kind in SENTINEL_FAULTS for kind in self.faults)
@@ -236,9 +251,18 @@ def can_combine(faults: Iterable[str]) -> bool:
 def draw_configuration(seed: int) -> Configuration:
     """Return the configuration of a seed."""
     drawn = _draw_block(seed // BLOCK_SIZE)[seed % BLOCK_SIZE]
+    faults = _add_open_socket_faults(drawn, list(drawn.faults))
     if seed % NEARLY_FULL_INTERVAL == 1:
-        return replace(drawn, faults=(*drawn.faults, "redis_full:nearly"))
-    return drawn
+        faults.append("redis_full:nearly")
+    return replace(drawn, faults=tuple(faults))
+
+
+def _add_open_socket_faults(config: Configuration, faults: list[FaultKind]) -> list[FaultKind]:
+    """Put those among the other faults, if the configuration has a default lease. Return all."""
+    rng = random.Random(f"open sockets {config.seed}")
+    for kind in OPEN_SOCKET_FAULTS if config.has_default_lease else ():
+        faults.insert(rng.randint(0, len(faults)), kind)
+    return faults
 
 
 def draw_cluster_configuration(seed: int) -> Configuration:
@@ -247,10 +271,12 @@ def draw_cluster_configuration(seed: int) -> Configuration:
     # The nodes have no append-only file: a cluster relies on its replicas.
     # They would take a frozen node for a dead one, and the result backend is not on the cluster.
     excluded = ("redis_restart", "redis_failover", "redis_freeze", "redis_full:results")
-    faults = [kind for kind in drawn.faults if not kind.startswith(excluded)]
+    faults = [
+        kind for kind in drawn.faults if not kind.startswith((*excluded, *OPEN_SOCKET_FAULTS))
+    ]
     faults = [*faults[: FAULTS_PER_SEED - 2], "redis_failover", "redis_reshard"]
     random.Random(seed).shuffle(faults)
-    return replace(drawn, faults=tuple(faults), cluster=True)
+    return replace(drawn, faults=tuple(_add_open_socket_faults(drawn, faults)), cluster=True)
 
 
 def draw_recovery_configuration(seed: int) -> Configuration:
@@ -261,8 +287,9 @@ def draw_recovery_configuration(seed: int) -> Configuration:
         drawn.pool,
         sharing=drawn.sharing,
         lease=drawn.lease,
+        lost_job_grace=6,
         single_active=drawn.single_active,
-        faults=("kill_child", "kill_main", "kill_child", "kill_container"),
+        faults=("kill_child", "kill_main", "kill_child", "kill_container", "kill_machine"),
         measure_recovery=True,
     )
 
@@ -316,7 +343,7 @@ def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
         "strategies_pool": worker.pool,
         "strategies_strategy": strategies[strategies.index(config.strategy) - deployed],
         "strategies_ranks": {JOBS: 1} if config.ranked else None,
-        "strategies_lease": worker.lease,
+        "strategies_lease": None if config.has_default_lease else worker.lease,
         "strategies_consumer_priority": -1 if worker.standby else 0,
         "strategies_priority_levels": 3 if config.priorities else None,
         "strategies_priority_across_queues": config.priority_across_queues,

@@ -10,6 +10,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, cast
 
+from celery_strategies.admin.connection import connect
+from celery_strategies.broker.operations.workers import get_workers
 from tests.support.processes import send_signal
 from tests.support.proxy import Mode
 from tests.system.checker.cluster import Worker
@@ -60,6 +62,8 @@ class Injector:
             self.flood_nearly_full_redis(kind)
         elif kind == "silent:outlasted":
             self.outlast_lease(kind)
+        elif kind == "silent:survived":
+            self.survive_silence(kind)
         elif kind.startswith("redis"):
             self._inject_into_redis(kind, self._choose_victim(needs_child=False))
         else:
@@ -101,12 +105,17 @@ class Injector:
                 self.disrupt_network(kind, victim, cast("Mode", name), seconds)
 
     def kill(self, victim: Worker, part: str) -> None:
-        """Kill a part of a worker. Its processes are suspended first, so that none sees another die."""
+        """Kill a part of a worker. Its processes are suspended first, so that none sees another die.
+
+        A ``container`` and a ``machine`` both lose all processes, but Redis sees no socket of a machine close.
+        """
         if not (pids := self._find_pids(victim, part)):
             return
         with self._record(f"kill_{part}", victim):
             since = time.time()
             send_signal(pids, signal.SIGSTOP)
+            if part == "machine":
+                victim.proxy.set_mode("silent")
             send_signal(pids, signal.SIGKILL)
             if part != "sidecar":
                 self.cluster.journal.record(
@@ -158,6 +167,30 @@ class Injector:
         workload.wait(lambda: any(job.id in each.running for each in workers), 5)
         victim = max(workers, key=lambda each: job.id in each.running)
         self.disrupt_network(kind, victim, "silent", seconds)
+
+    def survive_silence(self, kind: FaultKind) -> None:
+        """Cut a worker off for longer than its lease, while it holds a job and has its subscription."""
+        workload, workers = self.workload, self.cluster.get_own_workers()
+        seconds = workers[0].spec.lease + 2
+        workload.require(self._have_all_subscribed, "all workers have their subscriptions")
+        job = workload.draw_job(task="plain", priority=0, duration=seconds + 1)
+        workload.publish(job._replace(queue=workload.draw_own_queue()))
+        workload.wait(lambda: any(job.id in each.running for each in workers), 5)
+        victim = max(workers, key=lambda each: job.id in each.running)
+        with self._record(kind, victim):
+            victim.proxy.set_mode("silent")
+            workload.run(seconds)
+            victim.proxy.set_mode("healthy")
+
+    def _have_all_subscribed(self) -> bool:
+        client: Any = self.cluster.broker.client
+        with connect(self.cluster.app) as store:
+            workers = get_workers(store.partitions.get(self.config.partition), time.time())
+        channels = {each.name.partition("@")[0]: each.presence_channel for each in workers}
+        return all(
+            client.pubsub_numsub(channels.get(each.name, ""))[0][1]
+            for each in self.cluster.get_own_workers()
+        )
 
     def freeze_redis(self) -> None:
         """Suspend the broker while a task is publishing. Redis loses nothing, and every connection survives."""

@@ -46,7 +46,7 @@ WORKER_FREEZES = ("freeze_main", "freeze_container")
 class Loss(NamedTuple):
     """A death or a lost lease, which takes away the jobs that a child or a worker holds during ``span``."""
 
-    #: ``child``, ``main``, ``container`` or ``lease``.
+    #: ``child``, ``main``, ``container``, ``machine`` or ``lease``.
     part: str
     worker: str
     pid: int

@@ -64,7 +64,7 @@ class Summary:
             self.failed_seeds.append(history.config.seed)
         for loss, rerun in find_recoveries(history):
             label = loss.part
-            if loss.part == "container":
+            if loss.part in ("container", "machine"):
                 label += f" (lease {history.workers[loss.worker].lease} s)"
             if not history.config.measure_recovery:
                 label += ", including backlog and later faults"

@@ -37,7 +37,7 @@ PERMANENT_KEYS = (
 LASTING_KEYS = (
     r"unacked_mutex|"  # Kombu's lock stays for five minutes if the reply to its SET is lost.
     r"strategies:(revision|clock|partial_revokes|usage_queues|"
-    r"(usage_update_number|requeued):.*|"
+    r"(usage_update_number|requeued|last_holder):.*|"
     r"limit:(queue:\w+|task:[^[]+)|"
     r"\{\w+\}:(stats|usage.*|run_times))"
 )
@@ -84,7 +84,7 @@ def _run_faults(workload: Workload) -> None:
         operator.pause_task()
     for kind in config.faults:
         if kind == "redis_expiry":
-            if workload.wait(operator.catch_up, 2 * config.lease + 6) and _drain(workload):
+            if workload.wait(operator.catch_up, config.max_recovery) and _drain(workload):
                 injector.expire_keys()
             workload.publish_mixed(12)
         elif kind != "redis_flush":
@@ -96,7 +96,7 @@ def _run_faults(workload: Workload) -> None:
             _record_inconsistencies(workload.cluster)
             workload.run(injector.rng.choice([0.1, 0.5, 1.5]))
     # A job that this does not find in time is reported as lost.
-    workload.wait(operator.catch_up, 2 * config.lease + 6)
+    workload.wait(operator.catch_up, config.max_recovery)
 
 
 def _cancel_running_job(workload: Workload) -> None:
@@ -118,9 +118,8 @@ def _measure_recovery(workload: Workload) -> None:
 def _drain(workload: Workload) -> bool:
     """Wait until all work is done. Return False if nothing happens for much longer than any recovery takes."""
     cluster, config = workload.cluster, workload.config
-    max_silence = 2 * config.lease + config.lost_job_grace + 6
     workload.active_at = began_at = cluster.get_clock()
-    while cluster.get_clock() < min(workload.active_at + max_silence, began_at + TIMEOUT):
+    while cluster.get_clock() < min(workload.active_at + config.max_recovery, began_at + TIMEOUT):
         workload.sleep(0.5)
         workload.require(cluster.is_ready, "all workers are ready")
         if all(

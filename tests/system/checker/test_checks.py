@@ -190,6 +190,23 @@ def test_only_an_outage_or_a_stall_as_long_as_the_lease_allows_a_second_run():
     assert build(6, declared_dead=False).check() == {"G2 double run"}
 
 
+@pytest.mark.parametrize("grace", [2, 12])
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_silent_worker_keeps_its_running_job_for_the_grace_period(grace, is_running):
+    history = Builder(seed=1, lost_job_grace=grace).publish("a").run("a", 0, 9 if is_running else 1)
+    history.add(0.5, "fault", end=8, worker="w1", text="silent:survived")
+    history.add(7, "log", worker="w2", text="WARNING Worker w1@checker has died.")
+    expect(history, "G2 silence", unless=grace == 2 or not is_running)
+
+
+@pytest.mark.parametrize(("part", "bar"), [("container", 5), ("machine", 11)])
+@pytest.mark.parametrize("excess", [-0.1, 0.1])
+def test_only_a_worker_whose_sockets_stay_open_may_be_recovered_later(part, bar, excess):
+    history = Builder(seed=1, lost_job_grace=6, measure_recovery=True)
+    history.publish("a").run("a", 0).kill(1, part).run("a", 1 + bar + excess, 19, "w2")
+    expect(history, "G2 recovery", unless=excess < 0)
+
+
 def test_a_retry_is_doubled_only_if_it_was_published_during_an_outage():
     history = Builder().publish("a", retries=1).run("a", 0, 1)
     history.run("a", 1.5, 2, attempt=1).run("a", 1.6, 2, attempt=1)

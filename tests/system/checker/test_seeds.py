@@ -27,7 +27,7 @@ def run_checker(*arguments):
 @pytest.mark.timeout(300)
 def test_killed_jobs_run_again_within_their_bars(tmp_path):
     output = run_checker("--recovery", "--seeds", "2-3", "--logs", tmp_path)
-    for part in ("child", "main", "container"):
+    for part in ("child", "main", "container", "machine"):
         assert f": {part}" in output
 
 

@@ -13,6 +13,7 @@ from tests.system.checker.configuration import (
 )
 from tests.system.checker.events import Job
 from tests.system.checker.history import (
+    HEARTBEAT,
     LOG_DELAY,
     NETWORK_FAULTS,
     WORKER_FREEZES,
@@ -289,6 +290,28 @@ def check_leases(history: History) -> Iterator[Violation]:
                 yield Violation(
                     "G2 lease", f"{worker} was declared dead too early", (worker, event.worker)
                 )
+
+
+def check_silent_workers(history: History) -> Iterator[Violation]:
+    """A worker that is cut off with its sockets open keeps its running jobs for the grace period after its lease."""
+    for worker, spec in history.workers.items():
+        delays = history.own_stalls[worker] + history.outages[worker]
+        for fault in history.find_faults("silent:survived", worker=worker):
+            last_heartbeat = advance(fault.start, -HEARTBEAT, delays)
+            deadline = min(fault.end, last_heartbeat + spec.lease + history.config.lost_job_grace)
+            # The worker may have lost an older job to the fault before.
+            held = [
+                run
+                for run in history.runs
+                if run.worker == worker and last_heartbeat < run.start < fault.start
+            ]
+            for event in history.find_lease_logs(worker):
+                is_early = (
+                    event.worker != worker and fault.start + HEARTBEAT < event.time < deadline
+                )
+                if is_early and (lost := [run.job.id for run in held if run.end > event.time]):
+                    message = f"{worker} lost {lost[0]} although it was only silent"
+                    yield Violation("G2 silence", message, (worker, event.worker, *lost))
 
 
 def check_supervision(history: History) -> Iterator[Violation]:

@@ -236,7 +236,10 @@ def check_pauses(history: History) -> Iterator[Violation]:
 
 def get_recovery_bar(history: History, loss: Loss) -> float:
     """Return the seconds within which a killed job must run again."""
-    return history.workers[loss.worker].lease + 2 if loss.part == "container" else 1
+    if loss.part in ("child", "main"):
+        return 1
+    is_silent = loss.part == "machine" and history.config.has_default_lease
+    return history.workers[loss.worker].lease + is_silent * history.config.lost_job_grace + 2
 
 
 def find_disruptions(history: History) -> list[Span]:
