@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import QueueOptions, TaskLimit, WorkerInfo
+from celery_strategies.broker.models import QueueOptions, TaskLimit, WorkerInfo, get_broadcast_queue
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.presence import Subscription
 from celery_strategies.settings import LimitRule
-from tests.broker.fleet import FAIR, Fleet
+from tests.broker.fleet import FAIR, Fleet, build_message
 from tests.support.clock import Clock
 from tests.support.redis_server import IS_KVROCKS
 from tests.support.waiting import wait_until
@@ -100,6 +100,19 @@ def test_a_silent_worker_that_others_wait_for_has_a_minute(fleet, clock, subscri
 def test_a_worker_without_a_job_is_removed_with_its_lease(fleet, clock, subscription):
     fleet.declare(AWAY, PLAIN)
     assert watch(fleet, clock, LEASE + 1) == {LEASE: (0, 0)}
+
+
+@pytest.mark.parametrize("is_scheduled", [False, True])
+def test_a_silent_worker_keeps_its_copies_of_broadcast_jobs(
+    fleet, clock, subscription, is_scheduled
+):
+    fleet.declare(AWAY, PLAIN)
+    fleet.store.enqueue_broadcast("away", build_message("copy"))
+    if is_scheduled:
+        slot = fleet.slot(get_broadcast_queue("away").name, worker="away")
+        assert slot.fetch() == "copy"
+        slot.schedule(3_600_000)
+    assert list(watch(fleet, clock, LEASE + GRACE + 1)) == [LEASE + GRACE]
 
 
 def test_an_earlier_subscription_does_not_speak_for_a_worker(fleet, clock, subscription):

@@ -8,6 +8,7 @@
 -- Fields of the worker's hash:
 --   registration  has `presence`, with the subscription's `channel`, and `patience_ms` from the lease to the deadline
 --   silent_since  when another worker has found it silent (ms). One from before the end of its lease is out of date.
+local queues = require('queues')
 local reservations = require('reservations')
 
 local presence = {}
@@ -30,6 +31,13 @@ function presence.is_subscribed(channel)
   return (tonumber(redis.pcall('PUBSUB', 'NUMSUB', channel)[2]) or 0) > 0
 end
 
+-- Return whether a worker has a reservation, or waiting copies of broadcast jobs, which would be deleted with it.
+local function holds_jobs(worker_id)
+  local queue = ids.broadcast_queue(worker_id)
+  local has_copies = call('EXISTS', keys.kombu_list(queue, 0), keys.scheduled(queue)) > 0 or queues.has_subqueues(queue)
+  return has_copies or #reservations.list(worker_id) > 0
+end
+
 -- Return the deadline (ms) of a worker whose lease has expired, or nil unless the worker is silent. Writes nothing.
 function presence.get_deadline(worker_id)
   local key = keys.worker(worker_id)
@@ -38,7 +46,7 @@ function presence.get_deadline(worker_id)
   local own = is_registered and (commands.decode(registration, key) or {}).presence
   local deadline = own and (tonumber(call('ZSCORE', keys.workers, worker_id)) or 0) + own.patience_ms
   if deadline and clock.now_ms < deadline and presence.is_subscribed(own.channel) then
-    return #reservations.list(worker_id) > 0 and deadline or nil
+    return holds_jobs(worker_id) and deadline or nil
   end
 end
 
