@@ -12,8 +12,8 @@ from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.settings import Settings
 from celery_strategies.worker.checks.registry import Finding, register
 
-#: About how many connections a worker has besides those of its slots.
-WORKER_CONNECTIONS = 10
+#: About how many connections a worker has besides those of its slots, and its sidecar's subscription.
+WORKER_CONNECTIONS = 9
 MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers or slots"
 
 
@@ -48,10 +48,11 @@ def _estimate_connections(app: Celery, worker: RegisteredWorker) -> int:
         not task.ignore_result for task in own_tasks
     )
     for_results = worker.slots if has_results and _stores_results_on_broker(app) else 0
+    own = WORKER_CONNECTIONS + worker.may_be_silent
     if worker.pool in ("prefork", "solo"):
-        return WORKER_CONNECTIONS + 2 * worker.slots + for_results
+        return own + 2 * worker.slots + for_results
     for_publishing = min(worker.slots, app.conf.broker_pool_limit or worker.slots)
-    return WORKER_CONNECTIONS + 1 + for_publishing + for_results
+    return own + 1 + for_publishing + for_results
 
 
 def _stores_results_on_broker(app: Celery) -> bool:

@@ -375,9 +375,9 @@ def test_a_fleet_that_leaves_no_connections_for_a_deploy_is_reported(
     doctor, app, start_redis, make_worker, max_clients, is_reported
 ):
     app.conf.broker_url = start_redis("--maxclients", str(max_clients)).url
-    make_worker(slots=10).drain()
+    make_worker(slots=10, strategies_lease=None).drain()
     message = doctor(0).get("connections", "")
-    assert ("maxclients is 50. The workers need about 29" in message) == is_reported
+    assert ("maxclients is 50. The workers need about 30" in message) == is_reported
     assert bool(message) == is_reported
 
 

@@ -34,8 +34,9 @@ class IdleWorker:
         return self.calls
 
     def kill(self):
-        """Make the worker go silent, as its machine would."""
+        """End the worker without a word to Redis, which only sees its connections close."""
         self.fleet.remove(self)
+        self.sidecar.context.presence.close()
         self.sidecar.waker.disconnect()
 
     def take_turn(self):

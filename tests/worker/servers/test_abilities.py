@@ -149,5 +149,5 @@ def test_the_probe_tries_every_command_of_a_workers_scripts():
     sources = "".join(path.read_text() for path in paths)
     used = set(re.findall(r"(?:call|call_list)\(\s*'([A-Z]+)'", sources))
     assert len(used) > 40
-    # Scripts do without INFO, and rename only a damaged key.
-    assert used - set(re.findall("[A-Z]+", read_source("probe"))) == {"INFO", "RENAME"}
+    # Scripts do without INFO and PUBSUB, and rename only a damaged key.
+    assert used - set(re.findall("[A-Z]+", read_source("probe"))) == {"INFO", "PUBSUB", "RENAME"}

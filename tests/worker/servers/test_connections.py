@@ -13,7 +13,7 @@ from tests.support.proxy import Proxy
 from tests.support.records import get_records
 from tests.support.waiting import wait_until
 
-#: Connections of a worker without gossip, not counting its slots.
+#: Connections of a worker without gossip and with an explicit lease, not counting its slots.
 BASE_CONNECTIONS = 6
 #: What a worker with slots in its main process has when idle, once it has answered remote control.
 IDLE_CONNECTIONS = BASE_CONNECTIONS + 2
@@ -42,7 +42,10 @@ def test_connection_count_matches_the_documentation(
     jobs = " ".join(map(str, range(min(slots, 32))))
     send(jobs, "jobs", "add", 1)  # Now the producer is connected.
     others = len(redis.client.client_list())
-    worker = start_worker("jobs", *events, pool=pool, slots=slots, wait=False)  # Without the ping.
+    connections += 1  # With the default lease, the sidecar has a subscription.
+    worker = start_worker(  # Without the ping.
+        "jobs", *events, pool=pool, slots=slots, wait=False, strategies_lease=None
+    )
     worker.wait_for_line(" ready.")
     send(jobs, "jobs", "add", 1)
     wait_until(lambda: not redis.client.keys("jobs*") and not get_records(redis, "running"))
