@@ -35,6 +35,7 @@ def test_the_commands_give_the_deadline_that_holds(workers, clock, command, capl
     assert "may still be running" in command("explain late")
     other.run_for(clock, 1)
     assert "is waiting" in command("explain late")
+    other.run_for(clock, 2)  # The grace period began when the worker was found silent.
     assert "WorkerLostError" in command("jobs list --state failed")
     assert caplog.text.count(f"Worker {silent.name} is silent") == 1
 
