@@ -210,7 +210,7 @@ class LongJobSimulation(Simulation):
         self.model.requeue_front(job)
         self.end_cancelled_jobs()
 
-    def _end_grace_period(self, worker: Worker, detached: list[Delivery]) -> None:
+    def _end_grace_period(self, worker: Worker, detached: list[Delivery], grace_ms: int) -> None:
         """Let the started jobs of a missing worker save checkpoints. They are never told to yield."""
         self._detached = detached
         for delivery in (each for each in detached if self.chance(0.5)):
@@ -219,7 +219,7 @@ class LongJobSimulation(Simulation):
         self._detached = []
         if len(detached) > 1 and self.chance(0.5):  # The worker shuts down.
             self._yield_detached(detached.pop())
-        super()._end_grace_period(worker, detached)
+        super()._end_grace_period(worker, detached, grace_ms)
 
     def _yield_detached(self, delivery: Delivery) -> None:
         """Let a job yield that holds nothing any more. It holds up its sequence only if that has waited for it."""

@@ -7,7 +7,7 @@ import json
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from functools import partial
@@ -42,6 +42,7 @@ from celery_strategies.broker.models import (
     encode_properties,
 )
 from celery_strategies.broker.operations.queries import get_exempt_tag
+from celery_strategies.broker.presence import Subscription
 from celery_strategies.contrib.deduplication.models import UniqueClaim
 from celery_strategies.contrib.deduplication.publisher import UniqueCall
 from celery_strategies.contrib.deduplication.store import start_unique
@@ -53,6 +54,7 @@ from tests.broker.plans import Plans
 from tests.broker.simulated_store import SimulatedStore, Snapshot
 from tests.broker.usage_model import UsageModel
 from tests.support.records import parse_subqueue_key
+from tests.support.waiting import wait_until
 
 START_MS = 1_800_000_000_000
 LEASE_MS, STANDBY_BACKOFF_MS, SUSPECT_DELAY_MS = 10_000, 3000, 1000
@@ -855,6 +857,7 @@ class Simulation:
             is_candidate=worker.is_candidate,
             slots=worker.slots,
             lost_job_grace=LOST_JOB_GRACE_MS / 1000,
+            presence_channel=f"{worker.id}:1",
             history_size=self.history_size,
             heartbeat_interval=2.5,
         )
@@ -952,8 +955,11 @@ class Simulation:
             for each in deliveries
             if each.started_at or lease_expires
         }
+        grace_ms = LOST_JOB_GRACE_MS
         if lease_expires:
             self.advance_clock(LEASE_MS)
+            if self.model.now % 2:  # Otherwise it was killed.
+                grace_ms -= self._be_silent(worker)
         recovered = self.store.unregister(
             worker.id,
             only_if_stale=lease_expires,
@@ -986,7 +992,7 @@ class Simulation:
         for lock in self.model.locks.values():
             lock.owner = None if lock.owner == worker.id else lock.owner
         if detached:
-            self._end_grace_period(worker, detached)
+            self._end_grace_period(worker, detached, grace_ms)
         assert self.store.unregister(worker.id) is None
         if not self.store.connection.execute("EXISTS", self.store.keys.workers):
             self._asleep.clear()  # Nobody is left to wake, and a new worker begins with a fetch.
@@ -1000,9 +1006,27 @@ class Simulation:
         )
         self.workers[self.workers.index(worker)] = replacement
 
-    def _end_grace_period(self, worker: Worker, detached: list[Delivery]) -> None:
+    def _be_silent(self, worker: Worker) -> int:
+        """Keep the connection of a worker without a lease open for a while. Return the milliseconds of its silence."""
+
+        def is_stale() -> bool:
+            stale = self.store.heartbeat("watcher", WorkerInfo("watcher", lease=0)).stale_workers
+            self.store.unregister("watcher")
+            return worker.id in stale
+
+        channel, silence_ms = self.describe(worker).presence_channel, 0
+        with closing(Subscription(self.store.connection.connector, channel, 20)):
+            is_silent = worker.deliveries and self.store.run_script("is_subscribed", channel)
+            assert is_stale() != bool(is_silent), "only a worker with jobs is awaited"
+            if is_silent:
+                self.advance_clock(silence_ms := LOST_JOB_GRACE_MS // 2)
+                assert not is_stale(), "the silence was cut short"
+        wait_until(is_stale, "Redis has seen the connection close")
+        return silence_ms
+
+    def _end_grace_period(self, worker: Worker, detached: list[Delivery], grace_ms: int) -> None:
         """Let a missing worker record the outcomes of some started jobs in time. The others are kept as failed."""
-        self.advance_clock(LOST_JOB_GRACE_MS - 1)
+        self.advance_clock(grace_ms - 1)
         assert not self.store.unregister(worker.id, only_if_stale=True), "the grace was cut short"
         late = [each for each in detached if self.random.random() < 0.5]
         for delivery in late:

@@ -16,6 +16,8 @@ EventKind: TypeAlias = Literal[
     "start", "alive", "end", "postrun", "errback", "ready", "revoke", "log",
     # "success" follows the publishing of a job's callbacks. "request" is the id that a coroutine sees after its job.
     "success", "request",
+    # A run has published its job's callback.
+    "callback",
     # A slot has fetched a job, and has not acked it yet.
     "received",
     # A call that may fail, and its exception. If it returns, "publish" follows.
@@ -97,6 +99,11 @@ class Job(NamedTuple):
     is_expected: bool = False
     #: Into how many steps its duration is divided. After each, the number of finished steps is its checkpoint.
     steps: int = 0
+
+    @property
+    def has_callback(self) -> bool:
+        """Whether the job has a ``link``. Those have one that a fault is likely to make run twice."""
+        return self.task == "plain" and self.acks != "early" and self.duration >= 0.5
 
     @property
     def may_be_discarded(self) -> bool:

@@ -38,6 +38,7 @@ def build_signature(app: Any, config: Configuration, job: Job) -> Signature:
         countdown=job.countdown or None,
         expires=job.expires,
         time_limit=TIME_LIMIT if job.behavior == "overrun" else None,
+        link=[app.signature("callback", (job.id,), immutable=True)] if job.has_callback else None,
         link_error=[app.signature("errback")] if job.has_errback else None,
     )
 

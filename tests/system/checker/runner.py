@@ -37,7 +37,7 @@ PERMANENT_KEYS = (
 LASTING_KEYS = (
     r"unacked_mutex|"  # Kombu's lock stays for five minutes if the reply to its SET is lost.
     r"strategies:(revision|clock|partial_revokes|usage_queues|"
-    r"(usage_update_number|requeued|last_holder):.*|"
+    r"(usage_update_number|requeued|copies|last_holder):.*|"
     r"limit:(queue:\w+|task:[^[]+)|"
     r"\{\w+\}:(stats|usage.*|run_times))"
 )

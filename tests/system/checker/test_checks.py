@@ -207,6 +207,21 @@ def test_only_a_worker_whose_sockets_stay_open_may_be_recovered_later(part, bar,
     expect(history, "G2 recovery", unless=excess < 0)
 
 
+@pytest.mark.parametrize(("ends_at", "is_excused"), [(9.2, True), (12, False)])
+def test_a_second_copy_repeats_the_callback_only_if_it_ends_with_the_first(ends_at, is_excused):
+    history = (
+        Builder()
+        .publish("a", duration=9)
+        .run("a", 0, 9)
+        .cut(3, 6)
+        .run("a", 6, ends_at, "w2", pid=2)
+    )
+    assert history.check() == {"G1 callback"}
+    assert not history.add(9, "callback", "a", worker="w1", pid=1).check()
+    history.add(ends_at, "callback", "a", worker="w2", pid=2)
+    expect(history, "G2 callback", unless=is_excused)
+
+
 def test_a_retry_is_doubled_only_if_it_was_published_during_an_outage():
     history = Builder().publish("a", retries=1).run("a", 0, 1)
     history.run("a", 1.5, 2, attempt=1).run("a", 1.6, 2, attempt=1)

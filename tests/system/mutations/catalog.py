@@ -33,6 +33,18 @@ MUTATIONS = {
         "previous and previous.tag ~= acked_tag",
         "previous and acked_tag == ''",
     ),
+    "silent-worker-is-recovered": Mutation(
+        "broker/lua/workers/heartbeat.lua", "if not deadline then", "if true then"
+    ),
+    "silent-worker-is-recovered-by-a-real-sidecar": Mutation(
+        "broker/lua/workers/_presence.lua",
+        "clock.now_ms < deadline",
+        "false",
+        lambda config: config.has_default_lease and config.lost_job_grace == 12,
+    ),
+    "grace-counts-twice": Mutation(
+        "broker/lua/workers/unregister.lua", "presence.get_silent_since(worker_id) or "
+    ),
     "lock-owner-beats-slowly": Mutation(
         "broker/lua/workers/_registration.lua", "if #single_active > 0 then", "if false then"
     ),

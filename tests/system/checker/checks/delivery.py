@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Iterator
 
@@ -268,6 +269,41 @@ def check_no_double_run(history: History) -> Iterator[Violation]:
 def _is_requeued(run: Run) -> bool:
     return run.job.acks != "early" and any(
         loss.part != "child" or run.job.acks == "late_reject" for loss in run.losses
+    )
+
+
+def check_callbacks(history: History) -> Iterator[Violation]:
+    """A job that succeeds publishes its callback. A second copy does so only if it cannot have known of the first."""
+    for job in history.jobs.values():
+        if not job.has_callback or history.is_stock(job):
+            continue
+        sent = history.select("callback", job.id)
+        if history.results[job.id] == "SUCCESS" and not sent and job.operation != "cancel":
+            yield Violation("G1 callback", f"{job.id} succeeded without its callback", (job.id,))
+        ended = [run for run in history.runs_by_job[job.id] if run.is_complete]
+        # The run of each event is the last that has ended in its process.
+        senders = [
+            max(own, key=lambda run: run.end)
+            for event in sent
+            if (own := [run for run in ended if run.pid == event.pid and run.end <= event.time])
+        ]
+        for first, second in itertools.combinations(senders, 2):
+            if not _may_miss_mark(history, first, second):
+                yield Violation("G2 callback", f"{job.id} sent its callback twice", (job.id,))
+
+
+def _may_miss_mark(history: History, first: Run, second: Run) -> bool:
+    """Return whether a run may have ended without a way to learn that an earlier one has published its callback."""
+    if first.postrun is None or history.may_be_duplicate(first) or history.may_be_duplicate(second):
+        return True
+    marked_by = history.add_handover(first.worker, first.postrun)
+    # A worker that stops does not wait for Redis, and neither does a job in an event loop.
+    may_not_wait = history.config.pool == "asyncio" or history.select("stop", second.worker)
+    return (
+        second.end < marked_by
+        or any(loss.part != "lease" for loss in first.losses)
+        or any(each.time < marked_by for each in history.select("exit", first.worker))
+        or bool(may_not_wait and history.ended_during(second, *NETWORK_FAULTS, "redis"))
     )
 
 
