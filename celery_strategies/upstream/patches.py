@@ -8,8 +8,8 @@ Registered through extension points:
 * on import: the pool alias, the URL schemes and a ``worker_init`` receiver (:func:`install`);
 * in ``celery worker``, for an app that uses the package: five options (:func:`add_worker_options`);
 * in our workers, receivers of ``task_failure`` and ``worker_shutting_down``; in a stock worker with unique tasks or
-  tenants, receivers of ``task_received``, ``task_prerun`` and ``task_postrun``; in one with priority levels, a
-  bootstep; in one with any of our settings, a receiver of ``celeryd_after_setup``.
+  tenants, receivers of ``task_received``, ``task_prerun`` and ``task_postrun``; in any, one of ``task_unknown``;
+  in one with priority levels, a bootstep; in one with any of our settings, a receiver of ``celeryd_after_setup``.
 
 Overridden on single objects, which other apps do not see:
 
@@ -29,7 +29,8 @@ Overridden on single objects, which other apps do not see:
   and publishes (``broker/idle_connections.py``, ``broker/refusals.py``, ``broker/large_writes.py``);
 * the signal ``task_failure``, while a prefork worker reports a hard time limit (``upstream/worker.py``);
 * a worker's banner (``worker/banner.py``);
-* a stock worker's request (``worker/recorder.py``) and channel (``worker/selection.py``);
+* a stock worker's request (``worker/recorder.py``), channel (``worker/selection.py``) and consumer
+  (``worker/unchosen_pool.py``);
 * a producer and its channel, during one publish, ``queue_declare`` or ``queue_delete``, and a producer on which
   ``strategies_max_backlog`` has refused a call (``upstream/app.py``).
 
