@@ -222,6 +222,28 @@ def test_a_unique_job_keeps_its_key(app, make_worker, listed):
     assert runs == ["a", "b"]
 
 
+@pytest.mark.parametrize("countdown", [None, 60])
+def test_a_unique_job_frees_its_key_when_a_worker_without_the_package_takes_it(
+    app, redis, make_worker, send, clock, countdown
+):
+    @app.task(name="rebuild", shared=False)
+    @unique()
+    def task(): ...
+
+    worker = make_worker()
+    first = task.apply_async(countdown=countdown)
+    clock.advance(1)
+    send("newer")
+    worker.run_sidecar()
+    if countdown:
+        worker.step()  # Schedules it.
+    clock.advance(1)
+    stop(worker)
+    assert task.apply_async(countdown=countdown).id == first.id
+    assert first.id in redis.client.rpop("jobs")
+    assert task.apply_async(countdown=countdown).id != first.id
+
+
 @pytest.mark.parametrize("cost", [None, 1])
 def test_a_job_that_has_yielded_resumes_and_stays_only_for_its_costs(
     app, make_worker, publish, listed, cost

@@ -25,7 +25,7 @@ from celery_strategies.consumer.slot import Slot
 def test_two_children_keep_their_connections(make_worker, monkeypatch, indexes, refused, connected):
     context = make_worker(slots=7).context
     context.table.phases[:] = bytes([Phase.UNUSED] * 7)
-    monkeypatch.setattr(Slot, "_is_orphan", lambda _: False)
+    monkeypatch.setattr(Slot, "is_orphan", lambda _: False)
     if refused == "sidecar":
         worker = context.table.worker
         worker.disconnected_at = worker.connect_failed_at = time.monotonic()

@@ -33,6 +33,7 @@ class StockOperations(BaseStore):
             single: Whether to return only the one job that wakes an autoscaler.
             deadline: The monotonic time from which one job is enough in any case.
         """
+        # Without references, the script only tells whether the search is worth it.
         if self.run_script("hand_back", queue, int(single)) is None:
             return
         for page in batched(self._find_waiting(queue), PAGE_SIZE):

@@ -220,9 +220,8 @@ class _Publisher:
         scope = select_scope(self._task, self._options, tenant_headers)
         try:
             return _encode(scope) if scope else None
-        except (
-            Exception
-        ):  # A router may consume an option that JSON cannot hold. Such a call equals no other.
+        except Exception:
+            # A router may consume an option that JSON cannot hold. Such a call equals no other.
             return self._token
 
     def _identify_scope(self, queue: str | None, task_id: str) -> str | None:

@@ -8,7 +8,7 @@
 --   on_yielded(reservation)          the job has stopped halfway, and waits to go on
 --   on_restarting(job)               the job has started, and waits to start over
 --   on_returning(job)                its message is about to be written for Kombu's list
---   on_listed(job, list)             that message is in the list, and the record is about to be deleted
+--   on_listed(job, list, front)      that message is in the list, and the record is about to be deleted
 --   on_cancelled(job)                the job is cancelled, although it may still run
 --   on_deleted(job)                  the job can never start again
 local hooks = {}

@@ -5,6 +5,7 @@
 --   token, id, queue   the message, its task id and its queue
 --   ref                the reference to the job, once it has a record
 --   list, listed_at    set while the message is in this list of Kombu's, from which a stock worker may take it unseen
+--   placed_at          set if the message has returned to the list's front: those sent after this are behind it (ms)
 --   clock_offset       by how much the producer's clock was ahead of Redis's (ms)
 --   called_queue       the queue to which the job was first published. If absent, that is `queue`.
 --   eta                when the job is due (ms on the producer's clock), or 0. See unique.get_eta().
@@ -107,16 +108,20 @@ function unique.on_recorded(job, claim)
 end
 
 -- Note that a job has entered one of Kombu's lists. No later call could replace its message there.
-function unique.on_listed(job, list)
+function unique.on_listed(job, list, front)
   local key, hash = unique.find(job.unique)
   if key and select(3, unique.parse(job.unique)) == 'debounce' then
     unique.delete(key)
   elseif key then
-    call('HSET', hash, 'list', list, 'listed_at', clock.now_ms)
-    call('HDEL', hash, 'ref')
     if job.attempts then
       call('HSET', hash, 'has_started', 1)
     end
+    local claim = commands.read_fields(hash, { 'eta', 'has_started', 'listed_at', 'placed_at' })
+    -- A job that was scheduled or has started goes before the whole backlog, and any other before the younger jobs.
+    local goes_first = claim.has_started or (tonumber(claim.eta) or 0) > 0
+    commands.set_or_delete(hash, 'placed_at', front and (goes_first and 0 or claim.placed_at or claim.listed_at))
+    call('HSET', hash, 'list', list, 'listed_at', clock.now_ms)
+    call('HDEL', hash, 'ref')
     unique.set_queued(key, job.queue)
   end
 end

@@ -49,6 +49,7 @@ local FIELDS = {
   'ref',
   'list',
   'listed_at',
+  'placed_at',
   'clock_offset',
   'eta',
   'expires_at',
@@ -78,7 +79,8 @@ local function has_left_list()
   local next_message = commands.call_list('LINDEX', claim.list, -1)
   local sent_at = next_message and tonumber(messages.decode(next_message).properties[constants.SENT_AT_PROPERTY])
   if sent_at then
-    local is_younger = 1000 * sent_at > claim.listed_at + (claim.clock_offset or CLOCK_TOLERANCE_MS)
+    local is_younger = 1000 * sent_at
+      > (claim.placed_at or claim.listed_at) + (claim.clock_offset or CLOCK_TOLERANCE_MS)
     return is_younger and not is_near_front()
   end
   return not next_message or clock.now_ms > claim.listed_at + MAX_LISTED_MS
