@@ -65,9 +65,9 @@ class Slot:
     @property
     def should_stop(self) -> bool:
         """Whether the slot must not fetch again."""
-        return self.state.should_stop or self.table.worker.stopping or self._is_orphan()
+        return self.state.should_stop or self.table.worker.stopping or self.is_orphan()
 
-    def _is_orphan(self) -> bool:
+    def is_orphan(self) -> bool:
         """Return whether this is a child process whose main process has died."""
         return self.is_child_process and os.getppid() != self.context.info.pid
 
@@ -167,7 +167,7 @@ class Slot:
 
     def _may_retry(self, has_started: bool) -> bool:
         """Return whether to repeat a call that has just failed."""
-        if self._is_orphan():
+        if self.is_orphan():
             return False
         if not self.table.worker.stopping:
             return True

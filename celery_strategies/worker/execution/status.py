@@ -45,8 +45,11 @@ def wait_for_status(
             return read()
         except REDIS_ERRORS as error:
             is_outage = isinstance(error, ConnectionLost) or describe_refusal(error)
-            # A wait must neither hold up a shutdown, nor block the other jobs of an event loop.
-            if not (must_wait and is_outage) or slot.should_stop or event_loop.is_current():
+            # A wait must neither hold up a cold shutdown, nor block the other jobs of an event loop.
+            may_wait = not (
+                slot.table.worker.terminating or slot.is_orphan() or event_loop.is_current()
+            )
+            if not (must_wait and is_outage and may_wait):
                 return None
             slot.on_redis_error(error)
         on_wait(time.monotonic() - tried_at + RETRY_DELAY)

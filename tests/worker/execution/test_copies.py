@@ -183,9 +183,13 @@ def test_a_lease_that_ends_during_a_slow_handler_repeats_no_step(scene, workflow
     assert scene.read() == ["callback", "next"]
 
 
-def test_a_copy_that_ends_in_an_outage_waits_to_hear_of_the_other(scene, workflow, monkeypatch):
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_a_copy_that_ends_in_an_outage_waits_to_hear_of_the_other(
+    scene, workflow, monkeypatch, is_stopping
+):
     scene.start_twice(workflow)
     scene.end(scene.second)
+    scene.first.context.table.worker.stopping = is_stopping
     check, errors = Store.check_run, [ConnectionLost("down")] * 4
 
     def check_after_outage(*args, **options):

@@ -297,13 +297,12 @@ def _may_miss_mark(history: History, first: Run, second: Run) -> bool:
     if first.postrun is None or history.may_be_duplicate(first) or history.may_be_duplicate(second):
         return True
     marked_by = history.add_handover(first.worker, first.postrun)
-    # A worker that stops does not wait for Redis, and neither does a job in an event loop.
-    may_not_wait = history.config.pool == "asyncio" or history.select("stop", second.worker)
+    may_not_wait = history.config.pool == "asyncio"  # A job must not block its event loop.
     return (
         second.end < marked_by
         or any(loss.part != "lease" for loss in first.losses)
         or any(each.time < marked_by for each in history.select("exit", first.worker))
-        or bool(may_not_wait and history.ended_during(second, *NETWORK_FAULTS, "redis"))
+        or (may_not_wait and history.ended_during(second, *NETWORK_FAULTS, "redis"))
     )
 
 
