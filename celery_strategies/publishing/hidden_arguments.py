@@ -9,24 +9,29 @@ from __future__ import annotations
 import json
 import re
 from ast import literal_eval
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
+from itertools import accumulate
 from pprint import pformat
 from typing import Any
 
+from celery import Celery
 from celery.utils.saferepr import saferepr
 from kombu.utils.json import dumps
 
 from celery_strategies.broker.constants import HIDDEN_HEADER
-from celery_strategies.upstream.app import TaskSender
+from celery_strategies.upstream.app import TaskSender, get_registered_task
 
 #: The options that replace the text of a call's ``args`` and of its ``kwargs``.
 TEXT_OPTIONS = ("argsrepr", "kwargsrepr")
 #: Stands for arguments for which the caller has given no text.
 HIDDEN = "(hidden)"
+#: Set in the header if the job's task has ``keep_failed=True``.
+KEEP_FIELD = "keep_failed"
 
 
-def mark_hidden_arguments(send: TaskSender) -> TaskSender:
+def mark_hidden_arguments(app: Celery, send: TaskSender) -> TaskSender:
     """Return a task sender that adds the header, and gives a retry the texts of its job."""
 
     def send_marked(producer: Any, name: str, message: Any, *rest: Any, **options: Any) -> object:
@@ -42,7 +47,9 @@ def mark_hidden_arguments(send: TaskSender) -> TaskSender:
             if fields.get("retries"):
                 texts |= {key: text for key, text in inherited.items() if options.get(key) is None}
             if texts:
-                headers[HIDDEN_HEADER] = texts
+                # A worker that lacks the task could not tell.
+                is_kept = getattr(get_registered_task(app, name), "keep_failed", False)
+                headers[HIDDEN_HEADER] = {**texts, KEEP_FIELD: True} if is_kept else texts
                 _show_texts(message, texts)
         for option in TEXT_OPTIONS:
             if option not in texts:
@@ -68,6 +75,12 @@ def read_texts(headers: Mapping[str, object]) -> dict[str, str]:
     if not isinstance(mark, Mapping):
         return {}
     return {option: str(mark[option]) for option in TEXT_OPTIONS if option in mark}
+
+
+def asks_to_keep(headers: Mapping[str, object]) -> bool:
+    """Return whether a job's mark says that its task has ``keep_failed=True``."""
+    mark = headers.get(HIDDEN_HEADER)
+    return isinstance(mark, Mapping) and bool(mark.get(KEEP_FIELD))
 
 
 def find_hidden_texts(args: Any, kwargs: Any, options: Mapping[str, Any]) -> dict[str, str]:
@@ -127,16 +140,33 @@ def walk(payload: Any) -> Iterator[Any]:
 
 def _is_text_of(text: object, value: Any) -> bool:
     """Return whether a text is the ``repr`` or the JSON of a value, in any layout."""
-    # The arguments are the app's objects, and the text may be anything. In doubt, they are hidden.
-    with suppress(Exception):
-        shown = _normalize(str(text))
-        if any(shown == _normalize(write(value)) for write in (repr, saferepr, pformat)):
-            return True
-    for parse in (json.loads, literal_eval):
-        for encode in (dumps, lambda data: json.dumps(data, default=str)):
-            with suppress(Exception):
-                if json.loads(encode(parse(str(text)))) == json.loads(encode(value)):
-                    return True
+    # Apps also hide arguments because they are huge, so the cheapest tests come first.
+    shown = str(text)
+    lengths = (len(part) if type(part) is str else 1 for part in walk(value))
+    if any(total > len(shown) for total in accumulate(lengths)):
+        return False
+
+    def is_written_by(write: Callable[[Any], str]) -> bool:
+        return _normalize(shown) == _normalize(write(value))
+
+    def is_parsed_by(parse: Callable[[str], Any], encode: Callable[[Any], str]) -> bool:
+        return bool(json.loads(encode(parse(shown))) == json.loads(encode(value)))
+
+    encoders = (dumps, partial(json.dumps, default=str))
+    tests = (
+        partial(is_written_by, repr),
+        *(
+            partial(is_parsed_by, parse, encode)
+            for parse in (json.loads, literal_eval)
+            for encode in encoders
+        ),
+        *(partial(is_written_by, write) for write in (saferepr, pformat)),
+    )
+    for test in tests:
+        # The arguments are the app's objects, and the text may be anything. In doubt, they are hidden.
+        with suppress(Exception):
+            if test():
+                return True
     return False
 
 

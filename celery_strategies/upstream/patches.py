@@ -292,7 +292,7 @@ def _wrap_sender_factory(create: Callable[[Any], TaskSender]) -> Callable[[Any],
 
 def _wrap_sender(app: Celery, send: TaskSender) -> TaskSender:
     """Return the sender that an app uses in place of Celery's."""
-    send = _load("publishing.hidden_arguments:mark_hidden_arguments")(send)
+    send = _load("publishing.hidden_arguments:mark_hidden_arguments")(app, send)
     return _load("publishing.sender:wrap_task_sender")(app, send)
 
 

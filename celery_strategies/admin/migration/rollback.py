@@ -124,9 +124,8 @@ def merge_levels(
     steps = get_transport_steps(app.conf.broker_transport_options)
     merged, hidden = {}, Counter[str]()
     for queue in queues:
-        used = find_priorities(
-            store, snapshot, queue
-        )  # The app may have dropped its levels already.
+        # The app may have dropped its levels already.
+        used = find_priorities(store, snapshot, queue)
         if levels := {*get_consumed_priorities(app, queue), *used}.difference(steps):
             merged[queue] = store.merge_levels(queue, levels, steps)
         hidden[queue] = store.count_backlog(queue, levels).total

@@ -210,9 +210,11 @@ class TaskDelivery(Delivery):
         """
         body: Any = self.message.payload
         embed = body if isinstance(body, dict) else body[2]
+        steps = []
         if isinstance(embed, dict) and any(map(embed.get, EMBEDDED_FIELDS)):
-            self.later_tasks = set(find_task_names([embed.get(name) for name in EMBEDDED_FIELDS]))
-        self.secrets = Secrets(self.message, has_signatures=bool(self.later_tasks))
+            steps = [embed.get(name) for name in EMBEDDED_FIELDS]
+            self.later_tasks = set(find_task_names(steps))
+        self.secrets = Secrets(self.message, steps)
         task = self.request.task
         self._disposal = choose_disposal(task, self.message, private_tasks, self.secrets)
 

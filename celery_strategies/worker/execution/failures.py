@@ -33,7 +33,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.consumer.delivery import build_message
 from celery_strategies.errors import StrategiesError, truncate_line
-from celery_strategies.publishing.hidden_arguments import find_signatures
+from celery_strategies.publishing.hidden_arguments import asks_to_keep, find_signatures
 from celery_strategies.upstream.app import stores_results
 from celery_strategies.worker.execution.redaction import (
     get_message,
@@ -187,15 +187,20 @@ def choose_disposal(
 
 def _keep_unless_hidden(app: Celery, name: str, secrets: Secrets) -> Disposal:
     """Keep a job's hidden arguments only if each task that they belong to says ``keep_failed=True``."""
-    owners = secrets.later_tasks | {name} if secrets.texts else secrets.later_tasks
+    owners = (
+        secrets.later_tasks | {name}
+        if secrets.texts and not secrets.is_kept
+        else secrets.later_tasks
+    )
     is_allowed = all(getattr(app.tasks.get(owner), "keep_failed", False) for owner in owners)
     return Disposal.KEEP if is_allowed else Disposal.KEEP_ERROR
 
 
-def _is_marked(raw_message: bytes) -> bool:
-    """Return whether the producer has marked the arguments of a message as hidden. Its body may be undecodable."""
+def _must_hide(raw_message: bytes) -> bool:
+    """Return whether the producer's mark forbids keeping the arguments of a message, whose body may be undecodable."""
     with suppress(Exception):  # The message may be malformed in any way.
-        return HIDDEN_HEADER in decode_envelope(raw_message)["headers"]
+        headers = decode_envelope(raw_message)["headers"]
+        return HIDDEN_HEADER in headers and not asks_to_keep(headers)
     return False
 
 
@@ -213,7 +218,7 @@ def report_failure(
         Exception: Whatever the result backend raises, or the broker when an errback is published.
     """
     if (verified := read_request(app, report.message)) is None:
-        return Disposal.KEEP_ERROR if _is_marked(report.message) else Disposal.KEEP
+        return Disposal.KEEP_ERROR if _must_hide(report.message) else Disposal.KEEP
     message, request = verified
     task = app.tasks.get(request.task)
     disposal = (

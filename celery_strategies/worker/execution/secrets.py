@@ -18,6 +18,7 @@ from celery_strategies.broker.constants import HIDDEN_HEADER
 from celery_strategies.publishing.hidden_arguments import (
     HIDDEN,
     TEXT_OPTIONS,
+    asks_to_keep,
     find_hidden_texts,
     find_signature_texts,
     find_signatures,
@@ -47,12 +48,14 @@ class Secrets:
 
     Args:
         message: The message.
-        has_signatures: False if the job is known to have no later steps, which spares the search for them.
+        steps: The part of the body with the job's later steps, if known. That spares a search of its arguments.
     """
 
-    def __init__(self, message: Message, *, has_signatures: bool = True) -> None:
+    def __init__(self, message: Message, steps: Sequence[object] | None = None) -> None:
         #: The texts that hide the job's own arguments, by their option.
         self.texts = read_texts(message.headers)
+        #: Whether the producer knew that the task has ``keep_failed=True``.
+        self.is_kept = asks_to_keep(message.headers)
         #: The tasks of the signatures with hidden arguments.
         self.later_tasks = set[str]()
         #: The hidden ``args`` and ``kwargs``, each with its text.
@@ -62,7 +65,8 @@ class Secrets:
             arguments = get_arguments(message.payload)
             self.texts = self.texts or find_hidden_texts(*arguments, message.properties)
             self._add(arguments, self.texts)
-        for signature in find_signatures(message.payload) if has_signatures else ():
+        searched = message.payload if steps is None else steps
+        for signature in find_signatures(searched) if searched else ():
             if texts := find_signature_texts(signature):
                 self.later_tasks.add(signature["task"])
                 self._add((signature.get("args"), signature.get("kwargs")), texts)

@@ -14,7 +14,7 @@ from inspect import unwrap
 from typing import Any
 
 from celery import Task
-from celery.exceptions import Ignore
+from celery.exceptions import Ignore, MaxRetriesExceededError
 from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
 
@@ -94,6 +94,13 @@ def _observe_retry(retry: Callable[..., object]) -> Callable[..., object]:
             return retry(*args, **kwargs)
         except BaseException as error:
             _hide_frame(error)
+            job = get_current_delivery()
+            if isinstance(error, MaxRetriesExceededError) and isinstance(job, TaskDelivery):
+                # Celery quotes the arguments, and the error goes to the log, the result and the errbacks.
+                error.args = tuple(
+                    job.secrets.scrub(text) if isinstance(text, str) else text
+                    for text in error.args
+                )
             raise
         finally:
             _retry_cause.reset(token)

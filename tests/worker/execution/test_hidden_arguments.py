@@ -71,6 +71,36 @@ def assert_kept_without_arguments(client, redis, error):
     return job
 
 
+def test_a_task_that_keeps_its_failed_jobs_does_so_on_a_worker_that_lacks_it(
+    app, client, log_in, make_worker
+):
+    log_in(keep_failed=True).apply_async([SECRET], **HIDE)
+    app.tasks.unregister("log_in")
+    make_worker(strategies_unknown_task_grace=0).drain()
+    assert client.get_job("a").failure.error == "NotRegistered"
+    assert client.retry("a").changed == 1
+
+
+def test_celerys_own_error_does_not_quote_them_in_the_log_or_the_result(
+    app, log_in, make_worker, caplog
+):
+    result = log_in(max_retries=0, ignore_result=False).apply_async([SECRET, "retry"], **HIDE)
+    make_worker().drain()
+    assert str(result.result).endswith("log_in[a] args:(hidden)")
+    assert SECRET not in f"{result.result!r} {result.traceback} {caplog.text}"
+
+
+def test_a_short_text_is_not_compared_with_all_of_a_large_call(log_in):
+    class Row(dict):
+        def __repr__(self):
+            compared.append(self)
+            return "a row"
+
+    compared = []
+    log_in().apply_async([[Row(number=number) for number in range(1000)]], **HIDE)
+    assert not compared
+
+
 def remove_mark(redis):
     """Make the waiting message one of a producer that hasn't loaded the package."""
     message = json.loads(redis.client.lpop("jobs"))

@@ -31,14 +31,7 @@ def test_the_job_counts_once_in_its_chord(app, shared_worker, log):
     members[1].set(queue="later")
     chord(members, app.tasks["work"].si("body").on_error(errback(app, "chord")), app=app).delay()
     wait_for_failure(app, "member")
-    assert log.read() == ["signal member"]
-    assert count_members(app) == 1
-
-
-def count_members(app):
-    client = app.backend.client
-    [key] = client.keys("celery-taskset-meta-*.j")
-    return client.zcard(key)
+    assert sorted(log.read()) == ["count member", "signal member"]
 
 
 def test_a_job_that_times_out_does_not_keep_its_hidden_arguments(app, shared_worker):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from celery import signals
+from celery.backends.redis import RedisBackend
 
 from tests.support.project import app, write
 
@@ -12,6 +13,15 @@ from tests.support.project import app, write
 @signals.task_failure.connect
 def note_failure(task_id, **_):
     write(f"signal {task_id}")
+
+
+def note_count(backend, request, *args, **options):
+    """Celery 5.7 ignores a repeated count, but earlier versions do not."""
+    write(f"count {request.id}")
+    return count(backend, request, *args, **options)
+
+
+count, RedisBackend.on_chord_part_return = RedisBackend.on_chord_part_return, note_count
 
 
 @app.task(name="errback")
