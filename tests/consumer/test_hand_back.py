@@ -15,6 +15,7 @@ from celery_strategies.broker.models import RequeueReason
 from celery_strategies.broker.store import Store, stock
 from celery_strategies.consumer import context
 from tests.broker.fleet import FAIR, Fleet, get_name
+from tests.broker.test_nearly_full_redis import fill_cache
 from tests.support.waiting import sleep, wait_until
 
 STRANDED = "Stock workers cannot see the jobs that this worker leaves in "
@@ -458,7 +459,8 @@ def test_jobs_stay_if_a_foreign_key_has_the_name_of_the_list(fleet):
 
 
 @pytest.mark.slow
-def test_a_nearly_full_redis_gets_one_job_back(start_redis):
+@pytest.mark.parametrize("evicts", [False, True])
+def test_a_nearly_full_redis_gets_one_job_back(start_redis, evicts):
     server = start_redis(keep=False)
     fleet = Fleet(server)
     fleet.heartbeat("worker", slots=1)
@@ -467,6 +469,8 @@ def test_a_nearly_full_redis_gets_one_job_back(start_redis):
     fleet.classify()
     server.client.set("ballast", "x" * 20_000_000)
     server.client.config_set("maxmemory", int(server.client.info("memory")["used_memory"] / 0.85))
+    if evicts:  # What it evicts may be results, and no cache.
+        fill_cache(fleet)
     fleet.store.hand_back("jobs")
     fleet.close()
     assert read_list(fleet) == ["a3"]

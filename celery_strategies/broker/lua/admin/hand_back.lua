@@ -34,7 +34,7 @@ local has_paused_tasks = call('ZCOUNT', keys.paused_tasks, '(' .. clock.now_ms, 
 -- Return how many more jobs may be moved.
 local function get_room()
   local bound = constants.MAX_HANDED_BACK
-  if wants_single or memory.get_used_share() > MAX_USED_SHARE and not memory.evicts_cache() then
+  if wants_single or memory.get_used_share() > MAX_USED_SHARE then
     bound = 1 - redis.call('EXISTS', keys.kombu_list(queue, 0)) -- One message wakes an autoscaler.
   end
   return bound - (tonumber(call('HGET', keys.state(queue), 'handed_back')) or 0)
