@@ -209,6 +209,19 @@ def find_task_names(payload: Any) -> Iterator[str]:
     return (signature["task"] for signature in find_signatures(payload))
 
 
+def _choose_reported_disposal(
+    app: Celery, name: str, message: Message, report: PendingReport
+) -> Disposal:
+    """Return what is kept of a job that workers have given up on."""
+    task = app.tasks.get(name)
+    if task is None or not report.started:
+        return _keep_unless_hidden(app, name, Secrets(message))
+    disposal = choose_disposal(task, message, get_private_tasks(app), Secrets(message))
+    # Celery has not acked such a job, and a stock worker would keep delivering it.
+    would_return = report.cause is FailureCause.WORKER_LOST and task.acks_late
+    return Disposal.KEEP if would_return and disposal is Disposal.KEEP_ERROR else disposal
+
+
 def report_failure(
     app: Celery, report: PendingReport, event_dispatcher: EventDispatcher | None
 ) -> Disposal:
@@ -221,11 +234,7 @@ def report_failure(
         return Disposal.KEEP_ERROR if _must_hide(report.message) else Disposal.KEEP
     message, request = verified
     task = app.tasks.get(request.task)
-    disposal = (
-        choose_disposal(task, message, get_private_tasks(app), Secrets(message))
-        if task is not None and report.started
-        else _keep_unless_hidden(app, request.task, Secrets(message))
-    )
+    disposal = _choose_reported_disposal(app, request.task, message, report)
     backend: Any = (task or app).backend
     state = backend.get_state(request.id) if stores_results(backend) else states.PENDING
     has_result = state in states.READY_STATES

@@ -81,6 +81,21 @@ def test_a_task_that_keeps_its_failed_jobs_does_so_on_a_worker_that_lacks_it(
     assert client.retry("a").changed == 1
 
 
+@pytest.mark.parametrize("acks_late", [True, False])
+def test_a_lost_job_keeps_them_only_if_stock_celery_would_deliver_it_again(
+    app, clock, client, log_in, make_worker, acks_late
+):
+    log_in(acks_late=acks_late).apply_async([SECRET, "hang"], **HIDE)
+    killed = make_worker(strategies_max_deliveries=1, strategies_lost_job_grace=0)
+    killed.drain()
+    killed.die()
+    make_worker().run_for(clock, 12)
+    assert SECRET not in str(client.get_job("a").arguments)
+    assert client.get_job("a").failure.error == "WorkerLostError"
+    assert client.retry("a").changed == acks_late
+    killed._jobs.clear()
+
+
 def test_celerys_own_error_does_not_quote_them_in_the_log_or_the_result(
     app, log_in, make_worker, caplog
 ):
