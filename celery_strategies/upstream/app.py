@@ -245,6 +245,27 @@ def override_put(
         yield
 
 
+@contextmanager
+def confine_topics(producer: Any, queue: str) -> Iterator[None]:
+    """Make a producer's messages to a topic exchange reach only one queue inside the block, whatever their keys."""
+    publish = producer._publish
+
+    def publish_to_queue(*args: object) -> object:
+        """Make one attempt to publish, with the route on the current channel."""
+        channel = producer.channel
+        find_queues = channel._lookup
+
+        def look_up(exchange: str, *rest: object) -> object:
+            is_topic = channel.typeof(exchange).type == "topic"
+            return [queue] if is_topic else find_queues(exchange, *rest)
+
+        with override_item(vars(channel), "_lookup", look_up):
+            return publish(*args)
+
+    with override_item(vars(producer), "_publish", publish_to_queue):
+        yield
+
+
 def flush_batch(producer: Any) -> None:
     """Send the messages that an open ``Producer.batch()`` holds, if any. Kombu has batches from version 5.7 on."""
     if batch := getattr(getattr(producer, "_batch_local", None), "current", None):

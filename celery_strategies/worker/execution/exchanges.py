@@ -1,16 +1,20 @@
-"""Keep a retry from vanishing in a topic exchange.
+"""Keep a retry from vanishing or multiplying in a topic exchange.
 
 A retry repeats its job's exchange and routing key, but names no queue. On Redis, only a connection that has declared an
 exchange knows its type. Any other takes it for a direct one, finds no binding with that key, and drops the message.
+One that knows the type passes the retry to every queue that the key matches, whose own copy of the job may have ended.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from celery import Celery
 from kombu import Exchange
+
+from celery_strategies.consumer.delivery import Delivery
+from celery_strategies.upstream.app import confine_topics
 
 
 class ForeignExchange(Exchange):
@@ -43,6 +47,27 @@ def declare_retry_exchange(app: Celery, options: Mapping[str, Any]) -> dict[str,
     if queue := options.get("queue"):
         declared.append(app.amqp.queues[queue] if isinstance(queue, str) else queue)
     return {"declare": declared}
+
+
+def confine_retry(
+    app: Celery, delivery: Delivery, send_task: Callable[..., object]
+) -> Callable[..., object]:
+    """Return a *send_task* that puts a job's retry into the job's own queue alone, unless it takes another route."""
+
+    def send_retry(*args: object, **options: Any) -> object:
+        route = delivery.message.delivery_info or {}
+        is_repeated = all(
+            options.get(name) == route.get(name) for name in ("exchange", "routing_key")
+        )
+        if not (is_repeated and options.get("declare")):
+            return send_task(*args, **options)
+        with (
+            app.producer_or_acquire(options.pop("producer", None)) as producer,
+            confine_topics(producer, delivery.reservation.queue),
+        ):
+            return send_task(*args, **options, producer=producer)
+
+    return send_retry
 
 
 def _find_exchange(app: Celery, name: str) -> Any:

@@ -24,7 +24,7 @@ from celery_strategies.worker.execution.delivery import (
     find_delivery,
     note_raised_exception,
 )
-from celery_strategies.worker.execution.exchanges import declare_retry_exchange
+from celery_strategies.worker.execution.exchanges import confine_retry, declare_retry_exchange
 from celery_strategies.worker.execution.failures import describe_retry
 from celery_strategies.worker.execution.states import Progress
 from celery_strategies.worker.execution.tasks import get_retry_cause, is_replacing
@@ -141,7 +141,8 @@ def _continues_workflow(delivery: TaskDelivery, name: str, options: Mapping[str,
 
 def _wrap_send_task(app: Celery) -> Callable[..., object]:
     """Return an ``app.send_task`` that outlasts an outage, and that tells the delivery about a retry."""
-    send_task = partial(repeat_publish, app, app.send_task)
+    send_once = app.send_task
+    send_task = partial(repeat_publish, app, send_once)
 
     @wraps(app.send_task)
     def send_task_and_record_retry(name: str, *args: object, **options: Any) -> object:
@@ -168,7 +169,8 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
         def send_retry() -> object:
             # Only now is it known whether the job may have another copy.
             inherited = delivery.copies.get_retry_properties() if is_same_task else {}
-            return send_task(name, *args, **options | inherited)
+            send = confine_retry(app, delivery, send_once)
+            return repeat_publish(app, send, name, *args, **options | inherited)
 
         publish = partial(delivery.publish_retry, send_retry)
         if defer_retry(publish):

@@ -284,8 +284,8 @@ EXCHANGE_TYPES = {
     "direct": same("one task"),
     "topic": same(
         "queues and exchanges",
-        note="But a retry declares its exchange, and so reaches the queues that its routing key matches. A stock "
-        "worker drops the retry without a word, unless it has published to that exchange over the same connection.",
+        note="But a retry returns to its job's queue alone, unless it has another routing key. A stock "
+        "worker drops the retry without a word, or passes it to other queues whose bindings match.",
     ),
     "fanout": same(
         BROADCAST,

@@ -46,6 +46,11 @@ def test_a_retry_keeps_its_queue_and_its_routing_key(app, run, feeds):
     assert run() == ["feeds feed.import"] * 2
 
 
+def test_a_retry_does_not_repeat_the_job_in_another_queue_that_its_key_matches(app, run):
+    app.conf.task_queues = [Queue("jobs"), FEEDS, Queue("slow", EVENTS, "*.import")]
+    assert sorted(run()) == ["feeds feed.import"] * 2 + ["slow feed.import"] * 2
+
+
 def test_the_app_can_still_publish_to_the_exchange_after_a_retry(app, run, redis):
     app.conf.task_queues = [Queue("jobs"), FEEDS, SLOW]
     run()
