@@ -82,7 +82,10 @@ class SlotContext(SharedState):
         return since > 0 and time.monotonic() < since + self._get_confirmation_timeout()
 
     def _get_confirmation_timeout(self) -> float:
-        return SHORT_STOP_TIMEOUT if self.table.worker.terminating else self.info.lease
+        """Return for how long the other workers would wait before they report the job as lost."""
+        if self.table.worker.terminating:
+            return SHORT_STOP_TIMEOUT
+        return self.info.lease + (self.info.lost_job_grace if self.info.may_be_silent else 0)
 
 
 class WorkerContext(SlotContext):

@@ -147,7 +147,7 @@ class Slot:
         *has_started* is for a job whose phase no longer shows that it has started.
 
         Raises:
-            ConnectionLost: The worker is stopping. For a job that has started, only after trying for a lease.
+            ConnectionLost: The worker is stopping. For a job that has started, only after trying for long.
         """
         while True:
             try:

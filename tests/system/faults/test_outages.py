@@ -90,6 +90,24 @@ def test_a_worker_that_is_killed_loses_its_job_with_its_lease(start_pair, log):
 
 
 @pytest.mark.parametrize("route", ["single"], indirect=True)
+def test_a_worker_that_stops_in_an_outage_outlasts_its_lease_to_confirm_its_job(
+    app, route, start_worker, log, command, tmp_path
+):
+    proxy, settings, server = route
+    first = start_worker(project=PROJECT, strategies_lease=None, **settings)
+    app.signature("hold", ["a"]).delay()
+    log.wait(1)
+    wait_until(lambda: server.client.pubsub_channels("*worker*"), "the worker has subscribed")
+    first.begin_shutdown()
+    proxy.set_mode("silent")
+    (tmp_path / "go").touch()
+    first.wait_for_line("Trying for up to 303 s")
+    proxy.set_mode("healthy")
+    assert first.wait() == 0
+    assert "No job matches" in command("jobs list")
+
+
+@pytest.mark.parametrize("route", ["single"], indirect=True)
 def test_a_suspended_worker_loses_its_job_with_its_lease(start_pair, log):
     first, _ = start_pair()
     first.process.send_signal(signal.SIGSTOP)
