@@ -176,6 +176,8 @@ def _describe_rollback(result: RollbackResult) -> Iterator[str]:
             f"{name} has priority levels, whose lists stock workers do not read: {format_count(count)} left those "
             "lists. Producers must drop the levels first. If one has not, deploy it and run rollback again"
         )
+    for name in result.silent:
+        yield f"{name} was silent, and is now taken for dead. If it was just cut off, its jobs may run twice"
     if result.lost:
         yield f"{format_count(result.lost)} of dead workers failed: a job that was acknowledged early cannot run again"
     if result.reported:

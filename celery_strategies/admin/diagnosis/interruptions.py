@@ -75,10 +75,13 @@ def check_workers(snapshot: Snapshot) -> Iterator[Finding]:
         )
     if silent := [worker for worker in snapshot.workers if worker.status == "silent"]:
         message, jobs = _describe_absence(silent, snapshot.now)
-        remaining = max(worker.silent_until or 0 for worker in silent) - snapshot.now
+        deadlines = sorted((worker.silent_until or 0) - snapshot.now for worker in silent)
+        remaining = dict.fromkeys(
+            format_duration(each, 0) for each in (deadlines[0], deadlines[-1])
+        )
         message += (
             ". Redis still has a connection, so a network outage may be the cause, and the jobs may be running. "
-            f"They keep their locks and permits for up to {format_duration(remaining, 0)} more"
+            f"They keep their locks and permits for up to {' or '.join(remaining)} more"
         )
         hint = "check the machine and its network. If the machine is gone, start another worker"
         yield Finding.warning("silent worker", message, hint).affecting(jobs)

@@ -54,6 +54,7 @@ class RollbackResult:
         levels: For each queue with priority levels, how many jobs were moved from a level to one of Kombu's steps.
         hidden: The number of waiting jobs that stock workers still cannot see, by queue. Producers that use priority
             levels or `@debounce` keep adding such jobs.
+        silent: The names of the silent workers that were taken for dead. Their jobs may run twice.
     """
 
     moved: Mapping[str, int]
@@ -67,6 +68,7 @@ class RollbackResult:
     running: Mapping[str, int]
     levels: Mapping[str, int] = field(default_factory=dict)
     hidden: Mapping[str, int] = field(default_factory=dict)
+    silent: Sequence[str] = ()
 
 
 def rollback(
@@ -114,6 +116,7 @@ def rollback(
         running=dict(count_held_jobs(store, moved)),
         levels=levels,
         hidden=hidden,
+        silent=[worker.name for worker in snapshot.workers if worker.status == "silent"],
     )
 
 

@@ -149,7 +149,7 @@ class Heartbeat:
         self._log_problems(reply.problems, now)
         for name, seconds in reply.silent_workers.items():
             logger.warning(
-                "Worker %s is silent, but may only be cut off from Redis. It keeps its jobs for up to %.0f s more",
+                "Worker %s is silent, but may just be cut off from Redis. It keeps its jobs for up to %.0f s more",
                 name,
                 seconds,
             )

@@ -41,6 +41,14 @@ def test_the_commands_give_the_deadline_that_holds(workers, clock, command, capl
     assert sum(f"Worker {silent.name} is silent" in line for line in logged) == 1
 
 
+def test_a_rollback_says_that_it_takes_a_silent_worker_for_dead(workers, command, redis):
+    silent, _ = workers
+    assert f"{silent.name} was silent, and is now taken for dead" in command(
+        "rollback --queue jobs"
+    )
+    assert redis.client.llen("jobs") == 1
+
+
 def test_the_pages_say_so(workers, client):
     silent, _ = workers
     overview = client.read()

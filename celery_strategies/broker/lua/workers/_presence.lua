@@ -1,4 +1,4 @@
--- Tell a worker that may only be cut off from one that was killed.
+-- Tell a worker that may just be cut off from one that was killed.
 --
 -- The kernel closes the sockets of a killed process, but nobody closes those of a worker that is cut off, or whose
 -- machine has died. So each sidecar holds a Pub/Sub subscription: see consumer/sidecar/presence.py. A worker whose
