@@ -10,7 +10,8 @@ celery_strategies.setup(app, tenant=False)
 app.conf.task_acks_late = True
 app.conf.task_reject_on_worker_lost = True
 # Give up a connection for results that has gone silent, as after a failover. Publishes get no timeout,
-# because Celery would repeat them. See "Set a timeout for results" in docs/operate/redis.md.
+# because Celery would repeat them. This one can fail a chord if Redis stalls: see "Set a timeout for
+# results" in docs/operate/redis.md.
 app.conf.redis_socket_timeout = 10
 
 

@@ -237,7 +237,7 @@ for client in (Client(enforce_csrf_checks=True), AsyncClient(enforce_csrf_checks
 
 def test_only_superusers_reach_the_dashboard(project):
     project.add("proj/settings.py", "ALLOWED_HOSTS = ['*']\n")
-    project.follow("Put the dashboard behind the staff login")
+    project.follow("Put the dashboard behind the admin login")
     project.manage("migrate")
     project.run("celery -A proj worker -P strategies -c 1", "", "worker")
     project.execute(VISITS)
