@@ -215,12 +215,14 @@ def test_a_disconnected_worker_keeps_its_job_while_its_lease_lasts(
     assert log.wait(2) == ["pay", "next"]
 
 
-@pytest.mark.parametrize("fault", ["cut", "silent"])
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize(("lease", "seconds"), [(10, 5), (None, 15)])
+@pytest.mark.parametrize(
+    ("fault", "lease", "seconds"), [("cut", 10, 5), ("silent", 10, 5), ("cut", None, 15)]
+)
 def test_a_worker_outlasts_an_outage_of_half_its_lease_but_not_a_long_one(
     broker, proxy, start, send, log, fault, lease, seconds
 ):
+    """With the default lease, a silent worker outlasts a long one too: see ``test_outages.py``."""
     worker = start(broker_url=proxy.url, strategies_lease=lease)
     send("pay", "jobs", "late", 600)
     log.wait(1)
