@@ -241,8 +241,28 @@ def test_a_unique_job_frees_its_key_when_a_worker_without_the_package_takes_it(
     clock.advance(1)
     stop(worker)
     assert task.apply_async(countdown=countdown).id == first.id
+    redis.client.zadd("unacked_index", {"prefetched": 1})
+    assert task.apply_async(countdown=countdown).id == first.id
     assert first.id in redis.client.rpop("jobs")
     assert task.apply_async(countdown=countdown).id != first.id
+
+
+def test_many_scheduled_unique_jobs_keep_their_keys_until_the_next_worker_starts(
+    app, redis, make_worker
+):
+    @app.task(name="rebuild", shared=False)
+    @unique(until="end")
+    def task(number): ...
+
+    def publish():
+        return [task.apply_async([number], countdown=120).id for number in range(150)]
+
+    worker = make_worker()
+    ids = publish()
+    worker.drain()
+    stop(worker)
+    assert redis.client.llen("jobs") == 150
+    assert publish() == ids
 
 
 @pytest.mark.parametrize("cost", [None, 1])

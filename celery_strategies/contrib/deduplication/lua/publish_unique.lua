@@ -10,6 +10,7 @@ local layout = require('layout')
 local messages = require('messages')
 local revokes = require('revokes')
 local stats = require('stats')
+local stock = require_lazily('stock')
 local unique = require('unique')
 
 local request = cjson.decode(ARGV[2])
@@ -79,8 +80,9 @@ local function has_left_list()
   local next_message = commands.call_list('LINDEX', claim.list, -1)
   local sent_at = next_message and tonumber(messages.decode(next_message).properties[constants.SENT_AT_PROPERTY])
   if sent_at then
-    local is_younger = 1000 * sent_at
-      > (claim.placed_at or claim.listed_at) + (claim.clock_offset or CLOCK_TOLERANCE_MS)
+    -- A returned holder may be too far back to be found. So its place counts only while a stock worker may take it.
+    local since = claim.placed_at and stock.is_working() and claim.placed_at or claim.listed_at
+    local is_younger = 1000 * sent_at > since + (claim.clock_offset or CLOCK_TOLERANCE_MS)
     return is_younger and not is_near_front()
   end
   return not next_message or clock.now_ms > claim.listed_at + MAX_LISTED_MS
