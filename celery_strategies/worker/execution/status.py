@@ -13,6 +13,7 @@ from celery_strategies.broker.refusals import describe_refusal
 from celery_strategies.consumer.slot import RETRY_DELAY, Slot
 from celery_strategies.worker.execution.coroutines import event_loop
 from celery_strategies.worker.execution.shield import shielded
+from celery_strategies.worker.execution.waits import log_wait
 
 
 @shielded
@@ -39,18 +40,24 @@ def wait_for_status(
 
     With *must_wait*, outlast an outage, as the publish that follows would. *on_wait* gets the seconds of each attempt.
     """
+    was_stopping = False
     while True:
         tried_at = time.monotonic()
         try:
             return read()
         except REDIS_ERRORS as error:
-            is_outage = isinstance(error, ConnectionLost) or describe_refusal(error)
+            is_lost = isinstance(error, ConnectionLost)
+            reason = f"Redis is unreachable ({error})" if is_lost else describe_refusal(error)
             # A wait must neither hold up a cold shutdown, nor block the other jobs of an event loop.
             may_wait = not (
                 slot.table.worker.terminating or slot.is_orphan() or event_loop.is_current()
             )
-            if not (must_wait and is_outage and may_wait):
+            if not (must_wait and reason and may_wait):
                 return None
             slot.on_redis_error(error)
+        # A stopping worker names each job, since its process manager may kill it during the wait.
+        is_stopping = slot.table.worker.stopping
+        log_wait(slot, reason, always=is_stopping and not was_stopping)
+        was_stopping = is_stopping
         on_wait(time.monotonic() - tried_at + RETRY_DELAY)
         time.sleep(RETRY_DELAY)

@@ -38,7 +38,6 @@ from celery_strategies.broker.refusals import (
     describe_refusal,
     repeat_commands,
 )
-from celery_strategies.consumer.ipc.shared import ERROR_LOG_INTERVAL
 from celery_strategies.errors import MAX_QUOTED_LENGTH, truncate_line
 from celery_strategies.publishing.backlog_limit.runs import FAN_OUT_JOBS
 from celery_strategies.upstream.worker import wrap_clients
@@ -47,6 +46,7 @@ from celery_strategies.worker.execution import coroutines
 from celery_strategies.worker.execution.current import get_current_delivery
 from celery_strategies.worker.execution.delivery import TaskDelivery, held_delivery
 from celery_strategies.worker.execution.states import Progress
+from celery_strategies.worker.execution.waits import log_wait
 
 logger = get_logger(__name__)
 
@@ -58,10 +58,6 @@ DELAY_STEP = 0.1
 MAX_DELAY = 1.0
 #: A run that has published this many bytes is a fan-out too, however few jobs those are.
 FAN_OUT_BYTES = 3_000_000
-FULL_REMEDY = (
-    ". To make room, run `celery strategies jobs cancel` with --tenant or --queue. "
-    "`celery strategies doctor` names the largest backlog"
-)
 
 
 def repeat_write(
@@ -143,7 +139,7 @@ def _repeat(
             delivery.slot.on_connect_failed()
         # A stopping worker names each job, since its process manager may kill it during the wait.
         is_stopping = delivery.slot.table.worker.stopping
-        _log_wait(delivery, reason, always=is_stopping and not was_stopping)
+        log_wait(delivery.slot, reason, always=is_stopping and not was_stopping)
         was_stopping = is_stopping
         delay = min((attempt + 1) * DELAY_STEP, MAX_DELAY)
         delivery.apply_time_limits_to_wait(time.monotonic() - tried_at + delay)
@@ -158,20 +154,6 @@ def _get_waiting_delivery() -> TaskDelivery | None:
     # A coroutine would block all other jobs of its event loop. The flag's value may be the exit code 0.
     is_cold_shutdown = state.should_terminate is not None and state.should_terminate is not False
     return None if is_cold_shutdown or coroutines.event_loop.is_current() else delivery
-
-
-def _log_wait(delivery: TaskDelivery, reason: str, *, always: bool) -> None:
-    """Log that a slot waits. Unless *always*, at most once in ``ERROR_LOG_INTERVAL`` for each worker."""
-    worker = delivery.slot.table.worker
-    now = time.monotonic()
-    if always or now > worker.next_write_log_at:
-        worker.next_write_log_at = now + ERROR_LOG_INTERVAL
-        logger.error(
-            "Cannot store a result or publish a task for %s, because %s. The slot keeps the job and tries again%s",
-            delivery.slot.state.label.decode(errors="replace") or "a job",
-            reason,
-            FULL_REMEDY if reason == FULL else "",
-        )
 
 
 def repeat_publish(app: Celery, send_task: Callable[..., T], /, *args: object, **options: Any) -> T:

@@ -185,7 +185,7 @@ def test_a_lease_that_ends_during_a_slow_handler_repeats_no_step(scene, workflow
 
 @pytest.mark.parametrize("is_stopping", [False, True])
 def test_a_copy_that_ends_in_an_outage_waits_to_hear_of_the_other(
-    scene, workflow, monkeypatch, is_stopping
+    scene, workflow, monkeypatch, caplog, is_stopping
 ):
     scene.start_twice(workflow)
     scene.end(scene.second)
@@ -200,6 +200,7 @@ def test_a_copy_that_ends_in_an_outage_waits_to_hear_of_the_other(
     monkeypatch.setattr(Store, "check_run", check_after_outage)
     scene.end(scene.first)
     assert (errors, scene.read()) == ([], ["callback", "next"])
+    assert caplog.text.count("Cannot store a result or publish a task for") == 1
 
 
 def test_a_copy_that_cannot_publish_leaves_the_step_to_the_other(app, scene, order, monkeypatch):
