@@ -8,13 +8,19 @@ One that knows the type passes the retry to every queue that the key matches, wh
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from celery import Celery
 from kombu import Exchange
 
-from celery_strategies.consumer.delivery import Delivery
 from celery_strategies.upstream.app import confine_topics
+
+
+class Origin(NamedTuple):
+    """How a job has reached its worker."""
+
+    queue: str
+    delivery_info: Mapping[str, object] | None
 
 
 class ForeignExchange(Exchange):
@@ -50,12 +56,14 @@ def declare_retry_exchange(app: Celery, options: Mapping[str, Any]) -> dict[str,
 
 
 def confine_retry(
-    app: Celery, delivery: Delivery, send_task: Callable[..., object]
+    app: Celery, origin: Origin | None, send_task: Callable[..., object]
 ) -> Callable[..., object]:
     """Return a *send_task* that puts a job's retry into the job's own queue alone, unless it takes another route."""
+    if origin is None:
+        return send_task
 
     def send_retry(*args: object, **options: Any) -> object:
-        route = delivery.message.delivery_info or {}
+        route = origin.delivery_info or {}
         is_repeated = all(
             options.get(name) == route.get(name) for name in ("exchange", "routing_key")
         )
@@ -63,7 +71,7 @@ def confine_retry(
             return send_task(*args, **options)
         with (
             app.producer_or_acquire(options.pop("producer", None)) as producer,
-            confine_topics(producer, delivery.reservation.queue),
+            confine_topics(producer, origin.queue),
         ):
             return send_task(*args, **options, producer=producer)
 

@@ -24,7 +24,11 @@ from celery_strategies.worker.execution.delivery import (
     find_delivery,
     note_raised_exception,
 )
-from celery_strategies.worker.execution.exchanges import confine_retry, declare_retry_exchange
+from celery_strategies.worker.execution.exchanges import (
+    Origin,
+    confine_retry,
+    declare_retry_exchange,
+)
 from celery_strategies.worker.execution.failures import describe_retry
 from celery_strategies.worker.execution.states import Progress
 from celery_strategies.worker.execution.tasks import get_retry_cause, is_replacing
@@ -35,6 +39,8 @@ from celery_strategies.worker.execution.writes import repeat_backend_writes, rep
 lost_job_properties = ContextVar[Mapping[str, object] | None](
     "lost_job_properties", default=MappingProxyType({})
 )
+#: At the same time: where that retry belongs, if Redis has told.
+lost_job_origin = ContextVar[Origin | None]("lost_job_origin", default=None)
 
 
 @contextmanager
@@ -139,10 +145,21 @@ def _continues_workflow(delivery: TaskDelivery, name: str, options: Mapping[str,
     return bool(options.get("task_id") or options.get("parent_id")) and name in delivery.later_tasks
 
 
+def _publish(
+    app: Celery,
+    send_task: Callable[..., object],
+    origin: Origin | None,
+    /,
+    *args: object,
+    **options: Any,
+) -> object:
+    """Call *send_task* until Redis takes the job. *origin* is that of the job whose retry this is."""
+    return repeat_publish(app, confine_retry(app, origin, send_task), *args, **options)
+
+
 def _wrap_send_task(app: Celery) -> Callable[..., object]:
     """Return an ``app.send_task`` that outlasts an outage, and that tells the delivery about a retry."""
-    send_once = app.send_task
-    send_task = partial(repeat_publish, app, send_once)
+    send_task = partial(_publish, app, app.send_task)
 
     @wraps(app.send_task)
     def send_task_and_record_retry(name: str, *args: object, **options: Any) -> object:
@@ -158,7 +175,8 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
                 inherited = _get_step_properties(name, options)
             if inherited is None:
                 return None
-            return send_task(name, *args, **{**options, **inherited})
+            origin = lost_job_origin.get() if options.get("retries") else None
+            return send_task(origin, name, *args, **{**options, **inherited})
         options = _annotate_retry(delivery, name, options)
         task_args, task_kwargs = _select_arguments(*args, **options)
         if mark := delivery.secrets.get_retry_headers(task_args, task_kwargs):
@@ -169,8 +187,8 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
         def send_retry() -> object:
             # Only now is it known whether the job may have another copy.
             inherited = delivery.copies.get_retry_properties() if is_same_task else {}
-            send = confine_retry(app, delivery, send_once)
-            return repeat_publish(app, send, name, *args, **options | inherited)
+            origin = Origin(delivery.reservation.queue, delivery.message.delivery_info)
+            return send_task(origin, name, *args, **options | inherited)
 
         publish = partial(delivery.publish_retry, send_retry)
         if defer_retry(publish):

@@ -43,6 +43,7 @@ from celery_strategies.errors import truncate_line
 from celery_strategies.publishing.workflows import inherit_workflow
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.worker.execution.cancellation import call_after_return, end_later_steps
+from celery_strategies.worker.execution.exchanges import Origin
 from celery_strategies.worker.execution.failures import (
     capture_exception,
     choose_disposal,
@@ -50,7 +51,7 @@ from celery_strategies.worker.execution.failures import (
     get_private_tasks,
     record_events,
 )
-from celery_strategies.worker.execution.overrides import lost_job_properties
+from celery_strategies.worker.execution.overrides import lost_job_origin, lost_job_properties
 from celery_strategies.worker.execution.redaction import redact_repr
 from celery_strategies.worker.execution.requests import DetachedJob, decode_leniently
 from celery_strategies.worker.execution.secrets import Secrets
@@ -314,9 +315,11 @@ class ProcessPool(SlotPool[Child]):
             token = lost_job_properties.set(
                 None if reason else self._read_properties(child, request)
             )
+            origin_token = lost_job_origin.set(self._read_origin(child, request))
             try:
                 request.on_failure(info := capture_exception(error))
             finally:
+                lost_job_origin.reset(origin_token)
                 lost_job_properties.reset(token)
         run_time = time.time() - child.state.started_at
         if "task-retried" in events and reason is CancelReason.REVOKED:
@@ -346,6 +349,16 @@ class ProcessPool(SlotPool[Child]):
             with suppress(*REDIS_ERRORS):
                 tag = DeliveryTag(self.context.worker_id, child.index, child.job_id)
                 return self.context.store.check_cancelled(tag)
+        return None
+
+    def _read_origin(self, child: Child, request: Request) -> Origin | None:
+        """Return the queue of a dead child's job, if Celery may retry the job through an exchange."""
+        info = request.message.delivery_info or {}
+        if getattr(request.task, "retry_on_worker_lost", False) and info.get("exchange"):
+            tag = DeliveryTag(self.context.worker_id, child.index, child.job_id)
+            with suppress(*REDIS_ERRORS):
+                if reservation := self.context.store.get_reservation(tag):
+                    return Origin(reservation.queue, info)
         return None
 
     def _read_properties(self, child: Child, request: Request) -> dict[str, object]:

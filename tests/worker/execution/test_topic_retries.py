@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import celery
 import pytest
 from kombu import Exchange, Queue, binding, pools
 
@@ -49,6 +50,19 @@ def test_a_retry_keeps_its_queue_and_its_routing_key(app, run, feeds):
 def test_a_retry_does_not_repeat_the_job_in_another_queue_that_its_key_matches(app, run):
     app.conf.task_queues = [Queue("jobs"), FEEDS, Queue("slow", EVENTS, "*.import")]
     assert sorted(run()) == ["feeds feed.import"] * 2 + ["slow feed.import"] * 2
+
+
+@pytest.mark.skipif(celery.VERSION < (5, 7), reason="needs retry_on_worker_lost")
+def test_neither_does_the_retry_of_a_job_whose_process_has_died(app, start_worker, log, redis):
+    app.conf.task_queues = [FEEDS, Queue("slow", EVENTS, "*.import")]
+    with app.connection_for_write() as connection:
+        for queue in app.conf.task_queues:
+            queue.declare(channel=connection.default_channel)
+    app.send_task("die", ["a"], queue=FEEDS, routing_key="feed.import")
+    options = {"retry_on_worker_lost": True, "acks_late": False, "default_retry_delay": 0}
+    start_worker("feeds", task_queues=None, task_annotations={"die": options})
+    assert log.wait(2) == ["a", "a"]
+    assert redis.client.llen("slow") == 1
 
 
 def test_the_app_can_still_publish_to_the_exchange_after_a_retry(app, run, redis):
