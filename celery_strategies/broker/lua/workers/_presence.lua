@@ -9,7 +9,6 @@
 --   registration  has `presence`, with the subscription's `channel`, and `patience_ms` from the lease to the deadline
 --   silent_since  when another worker has found it silent (ms). One from before the end of its lease is out of date.
 local queues = require('queues')
-local reservations = require('reservations')
 
 local presence = {}
 
@@ -34,8 +33,13 @@ end
 -- Return whether a worker has a reservation, or waiting copies of broadcast jobs, which would be deleted with it.
 local function holds_jobs(worker_id)
   local queue = ids.broadcast_queue(worker_id)
-  local has_copies = call('EXISTS', keys.kombu_list(queue, 0), keys.scheduled(queue)) > 0 or queues.has_subqueues(queue)
-  return has_copies or #reservations.list(worker_id) > 0
+  -- Not reservations.list(), whose modules would double the bundle that has read_silence.lua.
+  for _, field in ipairs(call('HKEYS', keys.worker(worker_id))) do
+    if field:find('^%d+$') then
+      return true
+    end
+  end
+  return call('EXISTS', keys.kombu_list(queue, 0), keys.scheduled(queue)) > 0 or queues.has_subqueues(queue)
 end
 
 -- Return the deadline (ms) of a worker whose lease has expired, or nil unless the worker is silent. Writes nothing.

@@ -10,7 +10,6 @@ local layout = require('layout')
 local messages = require('messages')
 local revokes = require('revokes')
 local stats = require('stats')
-local stock = require_lazily('stock')
 local unique = require('unique')
 
 local request = cjson.decode(ARGV[2])
@@ -81,7 +80,9 @@ local function has_left_list()
   local sent_at = next_message and tonumber(messages.decode(next_message).properties[constants.SENT_AT_PROPERTY])
   if sent_at then
     -- A returned holder may be too far back to be found. So its place counts only while a stock worker may take it.
-    local since = claim.placed_at and stock.is_working() and claim.placed_at or claim.listed_at
+    -- The modules of stock.is_working() would triple this script's bundle.
+    local has_stock_worker = claim.placed_at and redis.call('EXISTS', keys.unacked_index) == 1
+    local since = has_stock_worker and claim.placed_at or claim.listed_at
     local is_younger = 1000 * sent_at > since + (claim.clock_offset or CLOCK_TOLERANCE_MS)
     return is_younger and not is_near_front()
   end
