@@ -281,7 +281,7 @@ def test_only_the_spared_jobs_keep_their_keys(app, make_worker, is_seen):
         worker.drain()
     purged = sync.delay(2).id
     assert app.control.purge() == 1
-    assert [sync.delay(1).id, index.delay(1).id] == spared
+    assert [sync.apply_async([1], countdown=60).id, index.delay(1).id] == spared
     assert sync.delay(2).id != purged
 
 
