@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from celery_strategies.broker.models import DeliveryTag
-from tests.system.checker.configuration import LEDGER, Configuration, WorkerSpec
+from tests.system.checker.configuration import JOBS, LEDGER, Configuration, WorkerSpec
 from tests.system.checker.events import Event, EventKind, Job
 from tests.system.checker.spans import Span, advance, find_overlaps, measure
 
@@ -187,8 +187,21 @@ class History:
         return advance(time, HANDOVER, self.own_stalls[worker] + self.outages[worker])
 
     def is_stock(self, job: Job) -> bool:
-        """Return whether the stock worker received a job, or a member of its chord."""
-        return any(self.select("stock", job_id) for job_id in (job.id, *job.members))
+        """Return whether the stock worker has taken a job, or a member of its chord."""
+        ids = (job.id, *job.members)
+        return any(self.select("stock", each) or self._may_be_popped_unseen(each) for each in ids)
+
+    def _may_be_popped_unseen(self, job_id: str) -> bool:
+        """Return whether the reply to the stock worker's ``BRPOP`` may have died with Redis, before its proxy read it."""
+        if (
+            not self.config.stock_worker
+            or self.jobs[job_id].queue != JOBS
+            or self.select("received", job_id)
+        ):
+            return False
+        start, end = self.published[job_id]
+        in_transit = Span(start, advance(end, HANDOVER, self.stalls))
+        return any(in_transit.contains(each.start) for each in self.find_faults("redis_restart"))
 
     def ended_during(self, run: Run, *kinds: str) -> bool:
         """Return whether a fault may have hit what follows a task's last line, such as publishing its retry."""

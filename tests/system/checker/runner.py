@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import signal
+import time
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,7 @@ from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.contrib.stats.models import Usage
+from tests.support.processes import send_signal
 from tests.system.checker.cluster import Cluster
 from tests.system.checker.configuration import MAX_STEPS, Configuration
 from tests.system.checker.events import EventKind
@@ -66,6 +69,11 @@ def run_seed(config: Configuration, folder: Path) -> None:
             _drain(workload)
             _stop_workers(workload)
         _record_final_state(workload)
+    except TimeoutError:
+        # On this signal, Celery writes the stacks of the main process to its log.
+        send_signal([worker.pid for worker in cluster.workers], signal.SIGUSR1)
+        time.sleep(2)
+        raise
     finally:
         cluster.close()
 

@@ -86,6 +86,13 @@ def test_no_fault_excuses_a_lost_job():
     assert history.run("a", 0.5).check() == {"G1 lost after its start"}
 
 
+@pytest.mark.parametrize(("stock_worker", "killed_at"), [(True, 0.1), (True, 2), (False, 0.1)])
+def test_only_a_stock_worker_may_lose_a_job_as_redis_is_killed(stock_worker, killed_at):
+    history = Builder(stock_worker=stock_worker).publish("a", result="PENDING")
+    history.add(killed_at, "fault", end=3, text="redis_restart:short")
+    expect(history, "G1 lost before its start", unless=stock_worker and killed_at < 1)
+
+
 def test_the_state_retry_is_final_only_if_the_retry_has_run():
     history = Builder().publish("a", result="RETRY", retries=1).run("a", 0, 1)
     assert history.check() == {"G1 lost after its start"}
