@@ -192,7 +192,7 @@ class History:
         return any(self.select("stock", each) or self._may_be_popped_unseen(each) for each in ids)
 
     def _may_be_popped_unseen(self, job_id: str) -> bool:
-        """Return whether the reply to the stock worker's ``BRPOP`` may have died with Redis, before its proxy read it."""
+        """Return whether the reply to the stock worker's ``BRPOP`` may have died with Redis, unseen by its proxy."""
         if (
             not self.config.stock_worker
             or self.jobs[job_id].queue != JOBS
