@@ -79,9 +79,15 @@ def _repeat_refused_subscription(channel: Any) -> None:
     def subscribe_if_due() -> None:
         pubsub = channel.subclient
         if "parse_response" not in vars(pubsub):
-            pubsub.parse_response = partial(_call, pubsub.parse_response, on_refusal)
+            pubsub.parse_response = partial(_call, partial(read, pubsub.parse_response), on_refusal)
         if refused_at is None or time.monotonic() >= refused_at + SUBSCRIBE_INTERVAL:
             subscribe()
+
+    def read(parse_response: Callable[..., object], *args: object, **options: object) -> object:
+        # Kombu's loop may report a socket that has nothing to read. Without a subscription, nothing would ever come.
+        if refused_at is not None and not (args or options):
+            return parse_response(block=False, timeout=SUBSCRIBE_INTERVAL)
+        return parse_response(*args, **options)
 
     def on_refusal(*_: object) -> None:
         nonlocal refused_at

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 from kombu import Connection, Exchange, Producer, Queue
@@ -55,6 +55,22 @@ def test_a_subscriber_sees_the_refusal_of_its_own_write(start_redis):
             connection.Producer().publish("hello", exchange=news.exchange)
             with pytest.raises(ResponseError, match="maxmemory"):
                 connection.drain_events(timeout=10)
+
+
+@pytest.mark.timeout(30)
+def test_a_refused_subscriber_does_not_block_if_its_socket_only_seems_readable(start_redis, caplog):
+    server, news = start_redis(), Queue("news", Exchange("news", "fanout"))
+    with Connection(server.url) as connection:
+        connection.connect()
+        allow_declarations_when_full(connection)
+        with connection.Consumer(news) as consumer:
+            server.client.config_set("maxmemory", 1)
+            with suppress(TimeoutError):
+                connection.drain_events(timeout=0.5)
+            if "refuses a subscription" not in caplog.text:
+                pytest.skip("needs a server that refuses subscriptions when it is full")
+            assert not consumer.channel.handlers["LISTEN"]()
+            server.client.config_set("maxmemory", 0)
 
 
 def test_all_scripts_together_take_little_of_a_small_server(start_redis):
