@@ -67,6 +67,7 @@ def test_deletion_and_the_removal_of_all_data_reach_all_partitions(
     worker.run_sidecar()
     delete()
     assert Client(app).get_backlog("jobs").total == 20
+    worker.drain()  # A reminder that no slot has scheduled would be handed back.
     worker.stop()
     assert "would be lost" in command("remove-data --force", exit_code=1)
     delete()
