@@ -16,8 +16,6 @@ from tests.support.clock import Clock
 from tests.support.redis_server import IS_KVROCKS
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(IS_KVROCKS, reason="its scripts cannot count subscribers")
-
 LEASE, SHORT_LEASE, GRACE = 30, 10, 300
 AWAY = WorkerInfo(
     "away",
@@ -34,6 +32,8 @@ PLAIN, SINGLE_ACTIVE = QueueOptions(), QueueOptions(single_active=True)
 def subscription(fleet: Fleet):
     connector = fleet.store.connection.connector
     with closing(Subscription(connector, AWAY.presence_channel, 5)) as subscription:
+        if IS_KVROCKS and not fleet.store.run_script("is_subscribed", AWAY.presence_channel):
+            pytest.skip("needs scripts that can count subscribers")
         yield subscription
 
 
