@@ -12,7 +12,7 @@ from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.settings import Settings
 from celery_strategies.worker.checks.registry import Finding, register
 
-#: About how many connections a worker has besides those of its slots, and its sidecar's subscription.
+#: About how many connections a worker has. Its slots and its sidecar's subscription come on top.
 WORKER_CONNECTIONS = 9
 MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers or slots"
 

@@ -95,7 +95,7 @@ class StockOperations(BaseStore):
         return sorted(zip(map(float, flat[1::2]), flat[::2], strict=True), reverse=True)
 
     def _read_all(self, commands: Sequence[Command]) -> list[Reply]:
-        """Return the replies to some commands. A key of the wrong type counts as empty, and is left to the scripts."""
+        """Return the replies to some commands. Any error, as for a key of the wrong type, counts as an empty reply."""
         pages = (self.connection.pipeline(*page) for page in batched(commands, BATCH_SIZE))
         replies = chain.from_iterable(pages)
         return [[] if isinstance(reply, ResponseError) else reply for reply in replies]

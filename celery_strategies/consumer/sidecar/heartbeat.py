@@ -32,6 +32,7 @@ def send_heartbeat(
     Stores the reply's lease id and epoch in *table*.
     """
     number = table.worker.presence_number
+    channel = get_presence_channel(store.keys, config.worker_id, number) if number else ""
     info = replace(
         config.info,
         queues=tuple(queues),
@@ -39,9 +40,7 @@ def send_heartbeat(
         ready=table.is_ready(),
         stopping=table.worker.stopping,
         is_candidate=table.worker.is_candidate,
-        presence_channel=get_presence_channel(store.keys, config.worker_id, number)
-        if number
-        else "",
+        presence_channel=channel,
     )
     # Read first, because the heartbeat lets the slots fetch new jobs.
     previous_lease = table.worker.lease_id
