@@ -19,10 +19,10 @@ from celery_strategies.admin.models import (
     JobFailure,
     JobPage,
     JobRun,
-    JobSelector,
     LaterStep,
     OperationResult,
 )
+from celery_strategies.admin.selector import JobSelector
 from celery_strategies.admin.snapshot import JobState
 from celery_strategies.broker.models import Backlog, RunOutcome
 from celery_strategies.broker.operations.audit import Actor, AuditEntry

@@ -34,10 +34,10 @@ from celery_strategies.admin.models import (
     FailureGroups,
     Job,
     JobPage,
-    JobSelector,
     OperationResult,
 )
 from celery_strategies.admin.repair import repair
+from celery_strategies.admin.selector import JobSelector
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.models import Backlog
 from celery_strategies.broker.models.ids import parse_name

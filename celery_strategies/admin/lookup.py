@@ -23,7 +23,8 @@ from celery_strategies.admin.jobs.results import read_result
 from celery_strategies.admin.jobs.search import SHORT_ID_PATTERN, UUID_PATTERN, Search, StoreSearch
 from celery_strategies.admin.jobs.workflows import WORKFLOW_TIMEOUT, find_earlier_step
 from celery_strategies.admin.messages import read_first_sent_at
-from celery_strategies.admin.models import Job, JobSelector
+from celery_strategies.admin.models import Job
+from celery_strategies.admin.selector import JobSelector
 from celery_strategies.admin.snapshot import JobState, Snapshot
 from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.partitions import PartitionStore

@@ -18,7 +18,8 @@ from celery_strategies.admin.collect.read import find_excluded_queues, get_own_p
 from celery_strategies.admin.jobs.cancel_reports import Reporter
 from celery_strategies.admin.jobs.operation import Operation, ProgressCallback
 from celery_strategies.admin.jobs.search import Search
-from celery_strategies.admin.models import CancelResult, Job, JobSelector
+from celery_strategies.admin.models import CancelResult, Job
+from celery_strategies.admin.selector import JobSelector
 from celery_strategies.admin.snapshot import UNFINISHED_STATES, JobState
 from celery_strategies.broker.constants import DERIVED_ID_PREFIX, TERMINATE_COMMAND
 from celery_strategies.broker.models import CancelEffect, DeliveryTag, QueueSpec

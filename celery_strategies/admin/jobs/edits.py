@@ -15,7 +15,8 @@ from celery_strategies.admin.jobs.operation import EditFunction, Operation, Prog
 from celery_strategies.admin.jobs.revokes import is_remembered
 from celery_strategies.admin.jobs.workflows import rejoin_chord
 from celery_strategies.admin.messages import rewrite_message
-from celery_strategies.admin.models import Job, JobSelector, OperationResult
+from celery_strategies.admin.models import Job, OperationResult
+from celery_strategies.admin.selector import JobSelector
 from celery_strategies.admin.snapshot import UNFINISHED_STATES, UNSTARTED_STATES, JobState
 from celery_strategies.broker.models import is_broadcast_queue
 from celery_strategies.broker.operations.audit import Actor

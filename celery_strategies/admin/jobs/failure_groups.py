@@ -12,7 +12,8 @@ from celery import Celery
 from celery_strategies.admin.jobs.describe import read_error
 from celery_strategies.admin.jobs.search import Search
 from celery_strategies.admin.messages import read_task
-from celery_strategies.admin.models import FailureGroup, FailureGroups, Job, JobSelector
+from celery_strategies.admin.models import FailureGroup, FailureGroups, Job
+from celery_strategies.admin.selector import JobSelector
 from celery_strategies.admin.snapshot import JobState
 from celery_strategies.broker.models import RecordState
 from celery_strategies.broker.operations.browse import StoredJob, parse_envelope

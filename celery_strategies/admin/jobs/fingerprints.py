@@ -5,7 +5,8 @@ from __future__ import annotations
 from celery import Celery
 
 from celery_strategies.admin.jobs.search import UUID_PATTERN, Search
-from celery_strategies.admin.models import JobSelector, is_later_retry
+from celery_strategies.admin.models import is_later_retry
+from celery_strategies.admin.selector import JobSelector
 from celery_strategies.broker.partitions import PartitionStore
 
 

@@ -13,7 +13,8 @@ from celery import Celery
 from celery_strategies.admin.jobs.custom_states import add_custom_states
 from celery_strategies.admin.jobs.search import Search
 from celery_strategies.admin.jobs.workflows import find_later_steps
-from celery_strategies.admin.models import Job, JobPage, JobSelector
+from celery_strategies.admin.models import Job, JobPage
+from celery_strategies.admin.selector import JobSelector
 from celery_strategies.admin.snapshot import FINISHED_STATES
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.errors import StrategiesError

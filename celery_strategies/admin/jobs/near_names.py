@@ -11,7 +11,8 @@ from celery import Celery
 
 from celery_strategies.admin.connection import describe_errors
 from celery_strategies.admin.jobs.search import UUID_PATTERN, Search
-from celery_strategies.admin.models import Job, JobSelector
+from celery_strategies.admin.models import Job
+from celery_strategies.admin.selector import JobSelector
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.errors import StrategiesError, find_near_name
 

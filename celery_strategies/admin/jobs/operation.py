@@ -14,7 +14,8 @@ from celery_strategies.admin.jobs.counting import count_unread
 from celery_strategies.admin.jobs.fingerprints import follow_retries
 from celery_strategies.admin.jobs.other_apps import confine_to_app
 from celery_strategies.admin.jobs.search import Search, StoreSearch
-from celery_strategies.admin.models import Job, JobSelector, OperationResult
+from celery_strategies.admin.models import Job, OperationResult
+from celery_strategies.admin.selector import JobSelector
 from celery_strategies.admin.snapshot import FINISHED_STATES, QUEUED_STATES, JobState
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import QueueSpec

@@ -32,7 +32,8 @@ from celery_strategies.admin.collect.read import (
 from celery_strategies.admin.jobs.describe import describe_job
 from celery_strategies.admin.jobs.revokes import mark_revoked
 from celery_strategies.admin.messages import read_arguments, read_task, read_task_id, read_tenant
-from celery_strategies.admin.models import Job, JobSelector, rules_out
+from celery_strategies.admin.models import Job
+from celery_strategies.admin.selector import JobSelector, rules_out
 from celery_strategies.admin.snapshot import (
     FINISHED_STATES,
     QUEUED_STATES,
