@@ -25,12 +25,12 @@ from typing import Any, NamedTuple
 from celery import Task
 
 from celery_strategies.publishing.declarations import find_django_task
-from celery_strategies.publishing.wrappers import iter_enclosed, list_layers
+from celery_strategies.publishing.wrappers import iter_enclosed, list_layers, read_signature
 
 #: The wrappers of these packages keep all positions, as that of ``autoretry_for`` does.
 TRUSTED_PACKAGES = ("celery", "celery_strategies", "contextlib", "pydantic", "tenacity")
 #: Accepts any call, and names no position.
-ANY_CALL = inspect.signature(lambda *_args, **_kwargs: None)
+ANY_CALL = read_signature(lambda *_args, **_kwargs: None)
 
 
 class Forwarding(Enum):
@@ -121,15 +121,12 @@ def _inspect_task(task: Task) -> Parameters:
     signatures = [layer_signature for _, layer_signature in layers]
     if type(innermost) is FunctionType:
         # With its first parameter, which is not ``self`` if a wrapper has kept that for itself.
-        signatures.append(inspect.signature(innermost, follow_wrapped=False))
+        signatures.append(read_signature(innermost))
     if any(
         parameter.kind is Parameter.VAR_POSITIONAL for parameter in signature.parameters.values()
     ):
         # This may be a wrapper without functools.wraps.
-        signatures += (
-            inspect.signature(function, follow_wrapped=False)
-            for function in iter_enclosed(innermost)
-        )
+        signatures += (read_signature(function) for function in iter_enclosed(innermost))
     names = frozenset(
         parameter.name for found in signatures for parameter in _get_positional(found)
     )
@@ -159,7 +156,7 @@ def _iter_layers(outermost: object) -> Iterator[tuple[Callable[..., object], Sig
         if layer is layers[-1] or type(function) is FunctionType:
             with suppress(TypeError, ValueError):
                 bound = function if instance is None else MethodType(function, instance)
-                signature = inspect.signature(bound, follow_wrapped=False)
+                signature = read_signature(bound)
         yield function, signature
 
 

@@ -5,7 +5,6 @@ Such a job never reaches the task sender. ``tests/publishing/test_eager.py`` che
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -28,6 +27,7 @@ from celery_strategies.publishing.parents import JobScope, ParentJob, begin_func
 from celery_strategies.publishing.sender import StrategiesSender, log_unused_block
 from celery_strategies.publishing.tenant import Headers, get_header_specs
 from celery_strategies.publishing.validation import load_producer_settings
+from celery_strategies.publishing.wrappers import read_signature
 from celery_strategies.settings import Settings
 from celery_strategies.upstream.app import unwrap_app
 
@@ -91,7 +91,7 @@ def wrap_canvas_apply(apply: Callable[..., object]) -> Callable[..., object]:
 
 def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
     """Return a ``Task.apply`` that adds the tenant and the group. Without those, it changes no argument."""
-    positional = list(inspect.signature(apply).parameters)[1:]
+    positional = list(read_signature(apply, follow_wrapped=True).parameters)[1:]
 
     @wraps(apply)
     def apply_with_headers(task: Task, /, *args: object, **options: Any) -> object:

@@ -6,7 +6,6 @@ therefore each show a tenant function other options. Only those that Celery does
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping
 from typing import Any
 
@@ -14,13 +13,14 @@ from celery import Celery, Task, chord
 
 from celery_strategies.broker.constants import FIRST_SENT_AT_PROPERTY, WORKFLOW_PROPERTY
 from celery_strategies.publishing.errbacks import PARENT_OPTION
+from celery_strategies.publishing.wrappers import read_signature
 
 #: The parameters of Celery's calls, what its task sender and Kombu take, and what this package adds to a call.
 KNOWN_OPTIONS = frozenset(
     (
-        *inspect.signature(Celery.send_task).parameters,
-        *inspect.signature(Task.apply).parameters,
-        *inspect.signature(chord.apply).parameters,
+        *read_signature(Celery.send_task, follow_wrapped=True).parameters,
+        *read_signature(Task.apply, follow_wrapped=True).parameters,
+        *read_signature(chord.apply, follow_wrapped=True).parameters,
         *("queue", "exchange", "exchange_type", "routing_key", "priority", "declare"),
         *("serializer", "compression", "delivery_mode", "expiration", "mandatory", "immediate"),
         *("retry", "retry_policy", "timeout", "confirm_timeout", "event_dispatcher"),

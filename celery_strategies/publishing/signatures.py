@@ -14,7 +14,7 @@ from inspect import Parameter, Signature
 from celery import Task
 
 from celery_strategies.errors import ImproperlyConfigured
-from celery_strategies.publishing.wrappers import has_own_call
+from celery_strategies.publishing.wrappers import has_own_call, read_signature
 
 
 def check_functions(
@@ -32,16 +32,19 @@ def check_functions(
     for name, function in functions.items():
         actual = _get_signature(function)
         if expected is not None and actual is not None and not _share_a_call(expected, actual):
+            takes, key_takes = (
+                signature.format(quote_annotation_strings=False) for signature in (expected, actual)
+            )
             raise ImproperlyConfigured(
-                f"task {task_class.name or task_class.__qualname__} takes {expected}, but the {name} of @{decorator} "
-                f"takes {actual}. That function receives all arguments of each call"
+                f"task {task_class.name or task_class.__qualname__} takes {takes}, but the {name} of @{decorator} "
+                f"takes {key_takes}. That function receives all arguments of each call"
             )
 
 
 def _get_signature(function: Callable[..., object]) -> Signature | None:
     """Return a callable's own signature, or None if it has none. A wrapper may take other arguments than it passes."""
     try:
-        return inspect.signature(function, follow_wrapped=False)
+        return read_signature(function)
     except TypeError, ValueError:
         return None
 

@@ -6,6 +6,8 @@ annotation such as ``"@run"`` returns the function that it was given.
 
 from __future__ import annotations
 
+import annotationlib
+import inspect
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import FunctionType, MethodType
@@ -31,6 +33,15 @@ def list_layers(function: object) -> list[Any]:
 def unwrap(function: object) -> Any:
     """Return the innermost function of a decorated function or method."""
     return _unbind(list_layers(function)[-1])
+
+
+def read_signature(
+    function: Callable[..., object], *, follow_wrapped: bool = False
+) -> inspect.Signature:
+    """Return a callable's signature, with its annotations as text. They may name what only a type checker imports."""
+    return inspect.signature(  # noqa: TID251
+        function, follow_wrapped=follow_wrapped, annotation_format=annotationlib.Format.STRING
+    )
 
 
 def has_own_call(task_class: type[Task]) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import inspect
 import json
 import logging
 import math
@@ -42,6 +41,7 @@ from celery_strategies.publishing.batch import copy_result, current_batch
 from celery_strategies.publishing.declarations import UNIQUE, get_declared
 from celery_strategies.publishing.parents import find_parent
 from celery_strategies.publishing.routes import get_task_queue
+from celery_strategies.publishing.wrappers import read_signature
 from celery_strategies.settings import Settings, read_settings
 from celery_strategies.upstream import app as upstream
 from celery_strategies.upstream.app import stores_results
@@ -117,7 +117,7 @@ class UniqueCall(NamedTuple):
 
 def wrap_send_task(send_task: Callable[..., object]) -> Callable[..., object]:
     """Return a ``Celery.send_task`` that routes the calls of declared tasks through :class:`_Publisher`."""
-    positional = list(inspect.signature(send_task).parameters)[2:]
+    positional = list(read_signature(send_task, follow_wrapped=True).parameters)[2:]
 
     @wraps(send_task)
     def send_task_unless_duplicate(app: Celery, /, name: str, *args: Any, **options: Any) -> object:

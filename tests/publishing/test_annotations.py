@@ -1,0 +1,82 @@
+"""The annotations of an app's functions are never evaluated, so they may name what only a type checker imports.
+
+This module must not import ``annotations`` from ``__future__``, which would turn them into strings.
+"""
+
+from functools import wraps
+from typing import TYPE_CHECKING
+
+import celery
+import pytest
+from celery import Celery, Task
+
+from celery_strategies import ImproperlyConfigured, limit, setup, unique
+from celery_strategies.settings import Settings
+from celery_strategies.worker.boot import validate_tasks
+
+if TYPE_CHECKING:
+    from decimal import Decimal
+
+pytestmark = pytest.mark.skipif(
+    celery.VERSION < (5, 7), reason="an older Celery evaluates a task's annotations itself"
+)
+
+
+def timed(function):
+    @wraps(function)
+    def wrapper(*args: Decimal, **kwargs):
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+class OwnCall(Task):
+    def __call__(self, *args: Decimal, **kwargs):
+        return super().__call__(*args, **kwargs)
+
+
+def get_account(amount: Decimal, account: str):
+    return account
+
+
+@pytest.fixture
+def app(broker):
+    with Celery("proj", broker=broker.url, set_as_current=False) as app:
+        setup(app, tenant=lambda job: job.argument("account"))
+        yield app
+
+
+@pytest.mark.parametrize("base", [Task, OwnCall])
+@pytest.mark.parametrize("decorate", [timed, lambda function: function], ids=["wrapped", "plain"])
+def test_a_tenant_is_found_by_position(app, broker, base, decorate):
+    @app.task(shared=False, base=base)
+    @decorate
+    def charge(amount: Decimal, account: str) -> Decimal: ...
+
+    charge.delay(5, "acme")
+    assert broker.get_tenants() == [("acme", None)]
+
+
+@pytest.mark.parametrize("options", [{}, {"key": get_account}], ids=["arguments", "key"])
+def test_equal_calls_of_a_unique_task_merge(app, options):
+    @app.task(shared=False)
+    @unique(**options)
+    def charge(amount: Decimal, account: str): ...
+
+    first, same = charge.delay(5, "acme"), charge.delay(5, account="acme")
+    assert first.id == same.id != charge.delay(5, "bolt").id
+
+
+def test_the_key_of_a_limit_is_checked_and_the_error_shows_the_annotations_as_written(app):
+    @app.task(shared=False)
+    @limit(1, key=get_account)
+    def charge(amount: Decimal, account: str): ...
+
+    validate_tasks(app, Settings())
+
+    @app.task(shared=False)
+    @limit(1, key=get_account)
+    def refund(amount: Decimal): ...
+
+    with pytest.raises(ImproperlyConfigured, match=r"refund takes \(amount: Decimal\), but"):
+        validate_tasks(app, Settings())
