@@ -102,7 +102,8 @@ class Client:
     methods block, so call them with `asyncio.to_thread` in a coroutine. In a script, use `with Client(app) as client`.
 
     A duration is a number of seconds, or a `timedelta`. A `timeout` of None means that there is no limit. The methods
-    that change jobs take a `JobSelector`, or an id. An id selects every job that has it, whatever its tenant.
+    that change jobs take a `JobSelector`, or an id. An id selects every job that has it, whatever its tenant. They
+    raise `StrategiesError` if the selector names no queue and no id, and matches a job of another app in the database.
 
     Changes are in the audit log. They are made in small atomic steps, so an interrupted call can be repeated.
 
@@ -537,8 +538,7 @@ class Client:
             on_progress: Called now and then with the number of jobs cancelled so far.
 
         Raises:
-            StrategiesError: Only finished jobs are selected. Or the selector names no queue and no id, and matches a
-                job of another app in the same Redis database.
+            StrategiesError: Only finished jobs are selected.
 
         Example:
             ```python
@@ -567,10 +567,6 @@ class Client:
             ended_before: As for `retry`.
             dry_run: Count the jobs, and change nothing.
             on_progress: Called now and then with the number of jobs changed so far.
-
-        Raises:
-            StrategiesError: The selector names no queue and no id, and matches a job of another app in the same Redis
-                database.
         """
         return self._edit(selector, dry_run, on_progress, ended_before).delete()
 

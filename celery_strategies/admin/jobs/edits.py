@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from bisect import bisect_right
 from dataclasses import dataclass
+from typing import Any
 
 from celery import Celery
 
@@ -102,8 +103,12 @@ class JobEditor:
     def move(self, to: str, *, create: bool) -> OperationResult:
         """Move jobs to the back of another queue."""
         require_transport_options(self.app)
-        operation = self._begin("move", UNFINISHED_STATES, to=to)
-        operation.search.ignores = lambda name: name == to or is_broadcast_queue(name)
+        operation = self._begin(
+            "move",
+            UNFINISHED_STATES,
+            ignores=lambda name: name == to or is_broadcast_queue(name),
+            to=to,
+        )
         configured = self.app.amqp.queues.get(validate_name(to))
         if not create:
             require_queue(self.app, self.store, to)
@@ -127,10 +132,10 @@ class JobEditor:
         operation = self._begin("delete", set(JobState))
         return self._run(operation, lambda job: Edit(job.stored), applies_to_all=True)
 
-    def _begin(self, name: str, states: set[JobState], **details: object) -> Operation:
-        """Return an operation on the selected jobs in *states*. The audit log gets *name* and *details*."""
+    def _begin(self, name: str, states: set[JobState], **options: Any) -> Operation:
+        """Return an operation on the selected jobs in *states*. The *options* are those of its class."""
         operation = Operation(
-            self.app, self.store, self.actor, name, self.selector, states, **details
+            self.app, self.store, self.actor, name, self.selector, states, **options
         )
         if self.ended_before is not None:
             operation.ended_before = min(operation.ended_before, self.ended_before)

@@ -14,7 +14,7 @@ from celery_strategies.errors import StrategiesError
 from celery_strategies.utils import get_app_name
 
 
-def confine_to_app(search: Search, verb: str) -> None:
+def confine_to_app(search: Search) -> None:
     """Make a search leave out the queues of other apps, unless its selector names a queue or an id.
 
     Raises:
@@ -34,11 +34,12 @@ def confine_to_app(search: Search, verb: str) -> None:
             for queue in reached
         ]
         raise StrategiesError(
-            f"several apps share this Redis database, and this would {verb} jobs outside the queues of "
+            f"several apps share this Redis database, and the selection has jobs outside the queues of "
             f"{get_app_name(search.app)}: in {format_names(names)}. Name the queue that you mean"
         )
     # A matching job may yet arrive there.
-    search.ignores = lambda queue: queue not in own
+    ignores = search.ignores
+    search.ignores = lambda queue: queue not in own or ignores(queue)
     search.forget_queues()
 
 

@@ -1,4 +1,4 @@
-"""A delete or a cancel that names no queue stays out of the queues of other apps in the same Redis database."""
+"""A change that names no queue stays out of the queues of other apps in the same Redis database."""
 
 from __future__ import annotations
 
@@ -55,6 +55,16 @@ def test_the_commands_and_the_dashboard_refuse_too(app, run_as, send, command, g
         response = request(f"/change-jobs?verb={verb}&scope=all", headers={"X-Strategies": "1"})
         assert "in posts (blog)" in response.text
     assert get_ids() == ["a"]
+
+
+@pytest.mark.parametrize("change", ["retry", "run-now", "move --to jobs"])
+def test_every_other_change_is_refused_too(app, run_as, send, command, change):
+    run_as("shop", "jobs"), run_as("blog", "posts")
+    send("a", "posts", task_id="a", countdown=600)
+    before = Client(app).list_jobs(JobSelector()).jobs
+    assert "in posts (blog)" in command(f"jobs {change} --task * --force", exit_code=1)
+    assert Client(app).list_jobs(JobSelector()).jobs == before
+    assert "1 job" in command(f"jobs {change} --queue posts --force")
 
 
 @pytest.mark.parametrize(
