@@ -72,7 +72,7 @@ REVOKED_FIELD = "revoked"
 #: For how many seconds Redis keeps a revoked id.
 REVOKE_TTL = 30 * 86_400
 #: Weights are bounded because a weight such as 1e-17 would exhaust the precision of the queue's virtual time. Even near
-#: this one, long jobs can make quiet tenants lose their order of arrival for a while.
+#: the minimum, long jobs can make quiet tenants lose their order of arrival for a while.
 MIN_WEIGHT = 1e-6
 MAX_WEIGHT = 1e6
 

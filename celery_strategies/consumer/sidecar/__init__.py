@@ -4,5 +4,6 @@
 ``recoverer`` and the features for the other duties. ``process`` starts and supervises the sidecar from the worker's
 main process, and ``health`` answers probes. Times are ``time.monotonic()`` seconds.
 
-Other duties are timed in seconds and not in heartbeats, so that a longer interval does not multiply their delay.
+Maintenance, refreshing and pruning have intervals in seconds, and start at the next heartbeat after that. So a longer
+heartbeat interval delays them by at most one such interval.
 """

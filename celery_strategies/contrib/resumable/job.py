@@ -394,9 +394,8 @@ class JobCheckpointer(Checkpointer, RunHooks):
         job = self._delivery
         name = f"{self._task_name}[{self._task_id}]"
         task_ready(job.request)
-        if (
-            job.end.has_retried
-        ):  # On its way out, the task has published a retry, which has the state.
+        # On its way out, the task may have published a retry, which has the state.
+        if job.end.has_retried:
             job.preserve_retry_order()
             job.count_as("retried", self._task_name)
             job.request.acknowledge()

@@ -311,7 +311,7 @@ class UsageByTenant:
     def add_up_queues(cls, parts: Sequence[UsageByTenant]) -> UsageByTenant:
         """Return the total of several queues or partitions in one interval, with their backlog."""
         backlogs = [part.backlog for part in parts if part.backlog is not None]
-        # The peaks were at different times, so their sum may never have been reached. This can be too low instead.
+        # The sum of the peaks may never have been reached. The largest value that is known may be too low instead.
         peak = max([sum(backlogs), *(part.peak_backlog for part in parts)])
         return replace(
             cls.add_up(parts), backlog=sum(backlogs) if backlogs else None, peak_backlog=peak

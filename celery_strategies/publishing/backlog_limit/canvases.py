@@ -3,9 +3,9 @@
 The task sender sees one message at a time. So this module works out the queue and the tenant of each member beforehand,
 and the messages then pass unchecked. ``upstream/patches.py`` applies the wrappers at the end.
 
-A group reads its generator first. That is the usual way to write a flood, and its size is unknown until then. A tenant
-or a queue that a task class sets in ``apply_async`` is not seen beforehand, so that backlog refuses the group only if
-it is already full.
+Floods are usually written as generators, whose size is unknown, so a group's generator is read to its end first. A
+tenant or a queue that a task class sets in ``apply_async`` is not seen beforehand, so that backlog refuses the group
+only if it is already full.
 """
 
 from __future__ import annotations

@@ -293,7 +293,6 @@ class ProcessPool(SlotPool[Child]):
         """Tell a request why its child has died: a time limit, a signal from the main process, or a crash.
 
         If Celery records a failure or a retry, also sets the slot's stats entry and, for a failure, ``job.failure``.
-        If the result backend refuses writes at a hard time limit, the job's result ends up as ``WorkerLostError``.
         """
         request = job.request
         events = record_events(job.request)

@@ -9,9 +9,9 @@ local holdings = {}
 -- The last unit of a kind decides when its memory is used up. The jobs of the history are all about equally small.
 local UNITS = { history = { 'jobs' }, evictable = { 'jobs', 'bytes' }, protected = { 'bytes' } }
 -- If no tenant has more than this part, the oldest job goes, whoever has it. Otherwise the month-old failures of many
--- tenants would push out today's incident of one. In return, a flood can erase this part of the others' jobs. So a
--- storm among four or five tenants erases all of those. Finding the oldest of all also takes fewer commands than
--- finding a tenant's.
+-- tenants would push out today's incident of one. In return, if four or more tenants flood equally, none of them has
+-- more than this part, and they push out the older jobs of all others. Finding the oldest of all also takes fewer
+-- commands than finding a tenant's.
 local SMALL_SHARE = 0.25
 local HISTORY_STATES = { models.RecordState.SUCCEEDED, models.RecordState.CANCELLED, models.RecordState.EXPIRED }
 

@@ -1,9 +1,9 @@
 -- Remove the keys of queues that were deleted. A queue of worker_direct counts as deleted when its worker leaves it.
 --
 -- Such a queue waits in the sorted set `deleted_queues`, by the time of its last check, for as long as it is in use. A
--- new consumer takes it out. No job is ever deleted here, except succeeded and cancelled ones. Stock Celery has no
--- failed jobs, so the caller cannot have meant those. The binding of a worker_direct queue stays too, because Kombu
--- needs it to route a late message.
+-- new consumer takes it out. Of its jobs, only the history is deleted here. Failed jobs stay, because stock Celery has
+-- none, so the caller cannot have meant them. The binding of a worker_direct queue stays too, because Kombu needs it to
+-- route a late message.
 local failed_jobs = require('failed_jobs')
 local finished = require('finished')
 local limits = require('limits')

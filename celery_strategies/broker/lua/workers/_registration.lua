@@ -181,8 +181,8 @@ local function has_unequal_consumers(info)
 end
 
 -- Return the time between a worker's heartbeats. It does not depend on whether the worker has jobs. Otherwise one job a
--- second would keep a whole fleet at the faster pace. The price is that a killed worker's jobs return up to five
--- seconds after the end of its lease.
+-- second would keep a whole fleet at the faster pace. The price is that a killed worker's jobs return up to two
+-- intervals after the end of its lease.
 local function choose_interval_ms(info, single_active)
   if #single_active > 0 then
     return constants.MIN_HEARTBEAT_INTERVAL_MS -- Locks expire after two seconds.
