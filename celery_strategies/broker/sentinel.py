@@ -38,14 +38,14 @@ POLL_INTERVAL = 0.05
 PING_INTERVAL = 30
 RECONNECT_DELAY = 1
 
-Address = tuple[str, int]
+SentinelAddress = tuple[str, int]
 
 
 class SentinelView(NamedTuple):
     """What one Sentinel knows."""
 
     #: Changes as soon as a replica has been promoted. Clients learn of it only when the failover has ended.
-    primary: Address
+    primary: SentinelAddress
     is_failing_over: bool
 
 
@@ -101,7 +101,7 @@ class FailoverWatcher:
                 if name == self._name:
                     self.hand_over((host, int(port)))
 
-    def hand_over(self, old: Address) -> None:
+    def hand_over(self, old: SentinelAddress) -> None:
         """Pause the writes to a primary during its failover. If it has been replaced, disconnect its clients."""
         pool = self._create_pool()
         # The replica is promoted in about 0.2 s, so the handshake selects no database and negotiates nothing.
@@ -126,7 +126,7 @@ class FailoverWatcher:
         finally:
             connection.disconnect()
 
-    def _pause_until_settled(self, connection: redis.Connection, old: Address) -> bool:
+    def _pause_until_settled(self, connection: redis.Connection, old: SentinelAddress) -> bool:
         """Keep writes paused until the Sentinels that answer agree, and return whether there is a new primary."""
         started_at = time.monotonic()
         while True:

@@ -15,7 +15,7 @@ from celery_strategies.admin.diagnosis.evidence import MIN_DEVIATIONS, count_dev
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.contrib.stats.models import Stats, UsageByTenant, add_up_by_name
 
-Scope = Literal["task", "worker", "all"]
+OutbreakScope = Literal["task", "worker", "all"]
 
 #: Jobs are failing from this rate on, and from twice the usual one. The alert ``CeleryHighFailureRate`` has the same.
 MIN_FAILURE_RATE = 0.1
@@ -108,7 +108,7 @@ class Tally(NamedTuple):
 class Outbreak(NamedTuple):
     """The jobs of a task, of a worker or of all queues fail more often than usual."""
 
-    scope: Scope
+    scope: OutbreakScope
     name: str
     #: From the time at which that most likely began.
     tally: Tally
@@ -145,7 +145,7 @@ def _accumulate(parts: Sequence[Tally], now: float) -> tuple[list[Tally], Tally]
 def find_outbreaks(outcomes: Outcomes) -> list[Outbreak]:
     """Return the tasks and workers whose jobs are failing unusually often. All jobs together are checked too."""
     usual_rates = {task: _get_usual_failure_rate(outcomes, task) for task in outcomes.tasks}
-    parts = defaultdict[tuple[Scope, str], list[Tally]](list)
+    parts = defaultdict[tuple[OutbreakScope, str], list[Tally]](list)
     for interval in outcomes:
         finished = expected = 0.0
         for task, stats in interval.tasks.items():

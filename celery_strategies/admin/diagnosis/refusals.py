@@ -15,7 +15,7 @@ from celery_strategies.worker.checks.registry import Finding, register
 MAX_REFUSAL_AGE = 60
 
 
-class _Backlog(NamedTuple):
+class _RefusingBacklog(NamedTuple):
     """A backlog that has refused calls. An empty tenant stands for those that the statistics do not name."""
 
     tenant: str
@@ -27,7 +27,7 @@ class _Backlog(NamedTuple):
 def check_refusals(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the backlogs that are refusing calls, in one finding. The one that has refused the most is first."""
     backlogs = [
-        _Backlog(tenant, queue.name, refusals)
+        _RefusingBacklog(tenant, queue.name, refusals)
         for queue in snapshot.queues.values()
         for tenant, refusals in queue.usage.refusals.items()
         if refusals.last_at > snapshot.now - MAX_REFUSAL_AGE

@@ -82,14 +82,14 @@ def is_exempt[AnyContender: Contender](
 
 
 @dataclass
-class _WaitingJob[Job]:
+class _SimulatedJob[Job]:
     job: Job
     #: Its number among all jobs of the queue.
     arrival: int
 
 
 @dataclass
-class _TenantState[Job]:
+class _SimulatedTenant[Job]:
     name: str
     weight: float = 1
     running: int = 0
@@ -97,10 +97,10 @@ class _TenantState[Job]:
     last_turn: int = 0
     #: How many of its last jobs in a row were left out of its mean run time.
     outliers: int = 0
-    jobs: deque[_WaitingJob[Job]] = field(default_factory=deque)
+    jobs: deque[_SimulatedJob[Job]] = field(default_factory=deque)
 
 
-def _select_among[Job](candidates: list[_TenantState[Job]]) -> _TenantState[Job]:
+def _select_among[Job](candidates: list[_SimulatedTenant[Job]]) -> _SimulatedTenant[Job]:
     """Return the first candidate with the lowest finish time among those that no other passes over."""
     return select_first(sorted(candidates, key=lambda tenant: tenant.finish_time))
 
@@ -132,10 +132,10 @@ class FairQueue[Job]:
 
     def __init__(self, *, by_time: bool = False) -> None:
         self._by_time = by_time
-        self._tenants: dict[str, _TenantState[Job]] = {}
+        self._tenants: dict[str, _SimulatedTenant[Job]] = {}
         #: The tenants that have waiting jobs: those that have no running job in order, and the others by name.
         self._idle: list[tuple[int, str]] = []
-        self._busy: dict[str, _TenantState[Job]] = {}
+        self._busy: dict[str, _SimulatedTenant[Job]] = {}
         self._virtual_time = self.running = 0
         #: The last finish time of each class of equal, quiet tenants.
         self._arrivals: dict[tuple[float, int | None], int] = {}
@@ -154,14 +154,14 @@ class FairQueue[Job]:
     def add(self, job: Job, name: str, weight: float = 1) -> None:
         """Add a job to the back of a tenant's jobs. The weight of the newest job applies to all of them."""
         if (tenant := self._tenants.get(name)) is None:
-            tenant = self._tenants[name] = _TenantState(name)
+            tenant = self._tenants[name] = _SimulatedTenant(name)
         previous_stride = self._get_stride(tenant)
         tenant.weight = weight
         if tenant.jobs and (delta := self._get_stride(tenant) - previous_stride):
             self._unlist(tenant)
             tenant.finish_time += delta
             self._place(tenant)
-        tenant.jobs.append(_WaitingJob(job, next(self._job_numbers)))
+        tenant.jobs.append(_SimulatedJob(job, next(self._job_numbers)))
         if len(tenant.jobs) == 1:
             tenant.finish_time, is_quiet = self._get_first_finish_time(tenant)
             if is_quiet:
@@ -240,7 +240,7 @@ class FairQueue[Job]:
         self._place(tenant)
 
     def _record_run_time(
-        self, tenant: _TenantState[Job], run_time: float, *, is_free: bool
+        self, tenant: _SimulatedTenant[Job], run_time: float, *, is_free: bool
     ) -> None:
         """Add a finished job to the moving averages and to the recent run times."""
         means = self._mean_run_times
@@ -260,7 +260,7 @@ class FairQueue[Job]:
             self._no_tenant_recent = min(run_time, self._no_tenant_last, self._mean_run_times[""])
             self._no_tenant_last = run_time
 
-    def _get_first_finish_time(self, tenant: _TenantState[Job]) -> tuple[int, bool]:
+    def _get_first_finish_time(self, tenant: _SimulatedTenant[Job]) -> tuple[int, bool]:
         """Return the finish time of a tenant that arrives now, and whether it runs nothing and has all its credit."""
         tie_breaker = min(len(self._idle) + len(self._busy), TIE_RANGE - 1)
         latest = self._virtual_time - TIE_RANGE
@@ -273,7 +273,7 @@ class FairQueue[Job]:
             stride = min(stride, self._get_stride(tenant, MAX_FIRST_ESTIMATE * mean))
         return start + stride + tie_breaker, not tenant.running and start == earliest
 
-    def _keep_arrival_order(self, tenant: _TenantState[Job]) -> None:
+    def _keep_arrival_order(self, tenant: _SimulatedTenant[Job]) -> None:
         """Move a quiet tenant behind any equal one that still waits."""
         mean = self._by_time and self._mean_run_times.get(tenant.name)
         key = tenant.weight, math.frexp(1000 * mean)[1] if mean else None
@@ -285,21 +285,21 @@ class FairQueue[Job]:
         """Return the virtual time of some average jobs when sharing by time, else 0."""
         return TIE_RANGE * math.ceil(jobs * self._mean_stride / TIE_RANGE)
 
-    def _place(self, tenant: _TenantState[Job]) -> None:
+    def _place(self, tenant: _SimulatedTenant[Job]) -> None:
         """List a tenant that is not listed, if it has waiting jobs."""
         if tenant.jobs and tenant.running:
             self._busy[tenant.name] = tenant
         elif tenant.jobs:
             bisect.insort(self._idle, (tenant.finish_time, tenant.name))
 
-    def _unlist(self, tenant: _TenantState[Job]) -> None:
+    def _unlist(self, tenant: _SimulatedTenant[Job]) -> None:
         """Undo :meth:`_place` for a tenant that has waiting jobs."""
         if not self._busy.pop(tenant.name, None):
             del self._idle[bisect.bisect_left(self._idle, (tenant.finish_time, tenant.name))]
 
-    def _get_busy_candidates(self) -> list[_TenantState[Job]]:
+    def _get_busy_candidates(self) -> list[_SimulatedTenant[Job]]:
         """Return the first tenant of each load among those that have running jobs, the least loaded first."""
-        by_load: dict[float, _TenantState[Job]] = {}
+        by_load: dict[float, _SimulatedTenant[Job]] = {}
         for tenant in sorted(
             self._busy.values(), key=lambda state: (state.finish_time, state.name)
         ):
@@ -307,7 +307,7 @@ class FairQueue[Job]:
             by_load.setdefault(tenant.running / tenant.weight * (1 + skew), tenant)
         return [by_load[load] for load in sorted(by_load)]
 
-    def _select(self, busy: list[_TenantState[Job]]) -> _TenantState[Job]:
+    def _select(self, busy: list[_SimulatedTenant[Job]]) -> _SimulatedTenant[Job]:
         """Return the tenant with the lowest finish time that is not passed over, given the *busy* candidates."""
         candidates = [self._tenants[name] for _, name in self._idle[:1]]
         candidates += busy[:MAX_CANDIDATES]
@@ -317,7 +317,7 @@ class FairQueue[Job]:
             tenant = _select_among(candidates + [self._tenants[name] for _, name in later])
         return tenant
 
-    def _get_stride(self, tenant: _TenantState[Job], run_time: float | None = None) -> int:
+    def _get_stride(self, tenant: _SimulatedTenant[Job], run_time: float | None = None) -> int:
         """Return the virtual time of one job. When sharing by time, *run_time* defaults to the tenant's mean."""
         means = self._mean_run_times
         size = (run_time or means.get(tenant.name) or means.get(None, 1)) if self._by_time else 1

@@ -133,10 +133,10 @@ def _declare[Target](name: str, declaration: UniqueArguments) -> Callable[[Targe
         raise invalid_setting(f"{name}: key", declaration.key, requirement)
 
     patches.apply_once(patches.When.UNIQUE_TASK)
-    return _Deduplication(name, UNIQUE, declaration, {"key": declaration.key})
+    return _UniqueDeclaration(name, UNIQUE, declaration, {"key": declaration.key})
 
 
-class _Deduplication(Declaration):
+class _UniqueDeclaration(Declaration):
     """Also works in a spawned child, which gets the decorators of ``task_annotations`` from a pickle."""
 
     def __call__[Target](self, target: Target) -> Target:

@@ -56,7 +56,7 @@ from celery_strategies.strategies import get_deciding_fact
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.values import get_task_option
 from celery_strategies.worker.execution import coroutines
-from celery_strategies.worker.execution.coroutines import DONE, Reply
+from celery_strategies.worker.execution.coroutines import DONE, PendingCall
 from celery_strategies.worker.execution.current import get_current_delivery
 from celery_strategies.worker.execution.delivery import TaskDelivery
 from celery_strategies.worker.execution.failures import drop_tracebacks
@@ -168,7 +168,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
                 self.progress = self.progress if progress is None else progress
             is_due = not self._get_stop_verdict(can_resume) and self._take_call(can_resume)
         if is_due and (call := self._start_call(can_resume)):
-            return Reply(call, partial(self._interrupt_if_told, can_resume))
+            return PendingCall(call, partial(self._interrupt_if_told, can_resume))
         self._interrupt_if_told(can_resume)
         return DONE
 
@@ -197,7 +197,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
             super().end_loop()
             if run := get_run():
                 run.on_state_deleted()
-            return Reply(self._start_call(can_resume=False))
+            return PendingCall(self._start_call(can_resume=False))
         return DONE
 
     def _start_call(self, can_resume: bool) -> asyncio.Future[None] | None:

@@ -50,7 +50,7 @@ _current_coroutine: ContextVar[CoroutineJob | None] = ContextVar("current_corout
 direct_call: ContextVar[tuple[Task, Context] | None] = ContextVar("direct_call", default=None)
 
 
-class Reply:
+class PendingCall:
     """What ``checkpoint()`` and ``settle_cost()`` return. Awaiting it waits for their call to Redis."""
 
     def __init__(
@@ -65,7 +65,7 @@ class Reply:
             self._then()
 
 
-DONE = Reply()
+DONE = PendingCall()
 
 
 class CoroutineJob:

@@ -14,7 +14,7 @@ from celery_strategies.upstream import worker as upstream
 from celery_strategies.upstream.app import task_stack
 from celery_strategies.values import to_plain
 from celery_strategies.worker.execution import coroutines
-from celery_strategies.worker.execution.coroutines import DONE, Reply
+from celery_strategies.worker.execution.coroutines import DONE, PendingCall
 from celery_strategies.worker.execution.current import get_current_delivery, running_deliveries
 from celery_strategies.worker.execution.delivery import TaskDelivery
 from celery_strategies.worker.execution.shield import shielded
@@ -79,7 +79,7 @@ def settle_cost(cost: float, limit: str | None = None) -> Awaitable[None]:
                     cost,
                 )
     if coroutines.event_loop.is_current():
-        return Reply(asyncio.get_running_loop().run_in_executor(None, _send, delivery))
+        return PendingCall(asyncio.get_running_loop().run_in_executor(None, _send, delivery))
     _send(delivery)
     return DONE
 
