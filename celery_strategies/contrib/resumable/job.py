@@ -372,7 +372,7 @@ class JobCheckpointer(Checkpointer, RunHooks):
         """Show an interruption to the tracer as ``Ignore``. It then stores nothing, and monitors see no failure."""
         if self.interrupted_by is Verdict.CANCEL and not self._delivery.end.has_retried:
             logger.info("Task %s[%s] is cancelled at a checkpoint", self._task_name, self._task_id)
-            self._delivery.cancel_state = CancelState.JOB_CANCELLED
+            self._delivery.mark_cancelled()
         # Also if the task has swallowed the exception, as gather(return_exceptions=True) does.
         if self.interrupted_by and (error is None or is_interruption(error)):
             drop_tracebacks(error)
@@ -468,8 +468,9 @@ def is_ending() -> bool:
 
 def is_interruption(error: BaseException) -> bool:
     """Return whether an exception is an interruption, or a group with one, as a ``TaskGroup`` raises."""
-    members = () if isinstance(error, Exception) else getattr(error, "exceptions", ())
-    return isinstance(error, JobInterrupted) or any(map(is_interruption, members))
+    if isinstance(error, BaseExceptionGroup):
+        return error.subgroup(JobInterrupted) is not None
+    return isinstance(error, JobInterrupted)
 
 
 def get_job_checkpointer(delivery: TaskDelivery) -> JobCheckpointer:
@@ -489,9 +490,7 @@ def read_yield(delivery: TaskDelivery) -> None:
     """Let a job that has yielded continue its earlier run."""
     saved = Checkpoint.from_envelope(delivery.envelope)
     if saved and saved.has_yielded:
-        delivery.terms.resumes = True
-        delivery.earlier_run_time = saved.run_time or 0
-        delivery.deadlines.has_soft_timed_out = bool(saved.has_soft_timed_out)
+        delivery.resume(saved.run_time or 0, has_soft_timed_out=bool(saved.has_soft_timed_out))
 
 
 def attach_checkpointer(delivery: TaskDelivery) -> None:

@@ -144,6 +144,12 @@ class TaskDelivery(Delivery):
         """Whether a remote control command has tried to end the job by force, which only some pools can do."""
         return False
 
+    def resume(self, earlier_run_time: float, *, has_soft_timed_out: bool) -> None:
+        """Make this delivery continue an earlier run of the job, within the same time limits."""
+        self.terms.resumes = True
+        self.earlier_run_time = earlier_run_time
+        self.deadlines.has_soft_timed_out = has_soft_timed_out
+
     # Running the job
 
     def run(self, trace: Trace, flush_events: Callable[[], None]) -> None:
@@ -254,12 +260,16 @@ class TaskDelivery(Delivery):
         # Without an answer, a cancelled or revoked job publishes its retry, and a cancelled one its next step.
         return status.cancelled if status else None
 
+    def mark_cancelled(self) -> None:
+        """Make the job end as cancelled, whatever its function raises or returns."""
+        self.cancel_state = CancelState.JOB_CANCELLED
+
     def publish_retry(self, publish: Callable[[], object]) -> object:
         """Call a blocking function that publishes the job's retry, unless the job is cancelled or revoked."""
         result = None
         match self.check_cancelled(will_publish=True, must_know=bool(self.contents.later_tasks)):
             case CancelReason.CANCELLED:
-                self.cancel_state = CancelState.JOB_CANCELLED
+                self.mark_cancelled()
             case CancelReason.REVOKED:
                 # Another slot would discard the retry at once, and this one could then overwrite REVOKED with RETRY.
                 # The message would also need a mark to outlast a deploy.
@@ -273,7 +283,7 @@ class TaskDelivery(Delivery):
     def on_replace(self) -> None:
         """Raise ``Ignore`` if the job is cancelled, or another copy has gone on, so that it is not replaced."""
         if self.check_cancelled(will_publish=True, must_know=True) is CancelReason.CANCELLED:
-            self.cancel_state = CancelState.JOB_CANCELLED
+            self.mark_cancelled()
             raise Ignore("the job was cancelled")
         self.cancel_state = CancelState.SUCCESSOR_PUBLISHED
         if self.copies.is_replaced(self.request.task.request):
@@ -292,7 +302,7 @@ class TaskDelivery(Delivery):
                 is_exit or isinstance(error, TaskPredicate)
             )
             if self.check_cancelled(must_know=fails_workflow) is CancelReason.CANCELLED:
-                self.cancel_state = CancelState.JOB_CANCELLED
+                self.mark_cancelled()
             elif fails_workflow and (request := self._get_traced_request()):
                 self.copies.prepare_failure(request)
         if is_exit or self.cancel_state is not CancelState.JOB_CANCELLED:
