@@ -17,6 +17,7 @@ from celery_strategies.errors import invalid_setting
 #: How long a job is expected to take until one of its queue has ended.
 DEFAULT_RUN_TIME_MS = 1000
 
+# Not a `type` statement, in which get_args() would find nothing.
 Strategy = Literal["priority", "round_robin", "max_len", "min_len", "least_busy"]
 STRATEGIES: tuple[Strategy, ...] = get_args(Strategy)
 #: A user's own strategy. It receives the names of a worker's queues in rank order, and returns them in any order.

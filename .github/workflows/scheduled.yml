@@ -22,7 +22,7 @@ jobs:
       - id: list
         shell: bash
         run: |
-          names=$(uvx --with tox-uv tox list -d --no-desc | jq -Rnc '[inputs]')
+          names=$(uvx --python 3.15 --with tox-uv tox list -d --no-desc | jq -Rnc '[inputs]')
           echo "environments=$names" >> "$GITHUB_OUTPUT"
 
   # `tox -e full`, the version matrix, and the other default environments.
@@ -42,7 +42,7 @@ jobs:
       - uses: astral-sh/setup-uv@37802adc94f370d6bfd71619e3f0bf239e1f3b78  # v7.6.0
       - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462  # v2.0.7
       - run: sudo .ci/install-packages
-      - run: uvx --with tox-uv tox run -e "$ENVIRONMENT"
+      - run: uvx --python 3.15 --with tox-uv tox run -e "$ENVIRONMENT"
         env:
           ENVIRONMENT: ${{ matrix.environment }}
 
@@ -56,7 +56,7 @@ jobs:
       - uses: astral-sh/setup-uv@37802adc94f370d6bfd71619e3f0bf239e1f3b78  # v7.6.0
       - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462  # v2.0.7
       - run: sudo .ci/install-packages
-      - run: uvx --with tox-uv tox run -e upstream
+      - run: uvx --python 3.15 --with tox-uv tox run -e upstream
 
   macos:
     name: the examples and the tour on macOS
@@ -86,7 +86,7 @@ jobs:
       - name: Run 200 seeds that no earlier run has used
         run: |
           first=$((GITHUB_RUN_NUMBER * 200))
-          uvx --with tox-uv tox run -e checker -- --seeds "$first-$((first + 199))"
+          uvx --python 3.15 --with tox-uv tox run -e checker -- --seeds "$first-$((first + 199))"
       - name: Keep the logs of the failed seeds
         if: failure()
         uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02  # v4.6.2

@@ -196,7 +196,7 @@ HISTOGRAMS = {
 }
 
 #: A key of ``METRICS``, the label values, and the value.
-_Sample = tuple[str, tuple[str, ...], float]
+type _Sample = tuple[str, tuple[str, ...], float]
 
 
 class MetricsCollector(Collector):

@@ -38,7 +38,7 @@ POLL_INTERVAL = 0.05
 PING_INTERVAL = 30
 RECONNECT_DELAY = 1
 
-SentinelAddress = tuple[str, int]
+type SentinelAddress = tuple[str, int]
 
 
 class SentinelView(NamedTuple):

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from celery_strategies.settings import Settings
 
 #: A feature of the sidecar has only ``create_duties``, so that the sidecar need not load the others.
-Host = Literal["worker", "sidecar"]
+type Host = Literal["worker", "sidecar"]
 
 #: The features in the order of their calls, each with its host. A producer loads none.
 FEATURES: dict[str, Host] = {

@@ -13,7 +13,7 @@ from celery_strategies.errors import invalid_setting
 from celery_strategies.strategies import CustomStrategy, Strategy
 from celery_strategies.values import to_plain
 
-PoolName = Literal["prefork", "threads", "solo", "asyncio", "gevent", "eventlet"]
+type PoolName = Literal["prefork", "threads", "solo", "asyncio", "gevent", "eventlet"]
 
 #: The settings that a ``StrategyConsumerMixin`` may define as attributes, without their ``strategies_`` prefix.
 CONSUMER_ATTRIBUTES = (
@@ -110,6 +110,7 @@ class LimitRule(NamedTuple):
         return max(1, math.floor(slots * self.percent / 100 + ROUNDING_TOLERANCE))
 
 
+# Not a `type` statement, in which get_args() would find nothing.
 #: The kinds of findings that can be silenced.
 CheckName = Literal[
     "back-off",

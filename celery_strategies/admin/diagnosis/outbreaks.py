@@ -15,7 +15,7 @@ from celery_strategies.admin.diagnosis.evidence import MIN_DEVIATIONS, count_dev
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.contrib.stats.models import Stats, UsageByTenant, add_up_by_name
 
-OutbreakScope = Literal["task", "worker", "all"]
+type OutbreakScope = Literal["task", "worker", "all"]
 
 #: Jobs are failing from this rate on, and from twice the usual one. The alert ``CeleryHighFailureRate`` has the same.
 MIN_FAILURE_RATE = 0.1

@@ -21,7 +21,7 @@ KNOWN_BUGS = (
         (5, 5),
         "has no soft shutdown, and can stop answering remote control after a reconnect",
         "stop workers with SIGTERM, and restart one that does not answer",
-        "celery~=5.5.0 kombu~=5.5.0 billiard>=4.2.1",
+        "celery~=5.5.0 kombu~=5.5.0",
     ),
     (
         kombu,

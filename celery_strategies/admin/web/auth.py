@@ -15,7 +15,7 @@ from werkzeug.exceptions import Forbidden, Unauthorized
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 
 #: A function that returns the user name for the audit log. Anything but a non-empty string rejects the request.
-Authenticator = Callable[[Request], str | None]
+type Authenticator = Callable[[Request], str | None]
 
 ANONYMOUS_USER = "anonymous"
 LOOPBACK_NETWORKS = ("127.0.0.0/8", "::1")

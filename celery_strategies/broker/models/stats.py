@@ -14,6 +14,7 @@ from celery_strategies.utils import encode_prefix
 _DIGITS = (1, 1.2, 1.5, 2, 2.5, 3, 4, 5, 6, 8)
 BOUNDS = (*(float(f"{digits}e{power}") for power in range(-3, 7) for digits in _DIGITS), math.inf)
 
+# Not a `type` statement, in which get_args() would find nothing.
 OutcomeKind = Literal["succeeded", "ignored", "expected", "failed", "retried", "backoff"]
 
 

@@ -18,7 +18,7 @@ from celery_strategies.broker.store import Store
 CHANGES, CANCELS, REVOKES = STREAMS = ("changes", "revokes", "revoke_calls")
 PAGE_SIZE = 100
 
-Interface = Literal["python", "command", "dashboard", "remote control"]
+type Interface = Literal["python", "command", "dashboard", "remote control"]
 
 
 class Actor(NamedTuple):

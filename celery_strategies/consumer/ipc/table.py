@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
+from annotationlib import Format, get_annotations
 from collections.abc import Iterable
 from enum import IntEnum
 from typing import ClassVar
@@ -52,7 +53,8 @@ class SharedStruct(ctypes.Structure):
     @classmethod
     def define_fields(cls) -> None:
         """Turn the annotations of a subclass into its memory layout."""
-        cls._fields_ = [(name, cls.C_TYPES[kind]) for name, kind in cls.__annotations__.items()]
+        kinds = get_annotations(cls, format=Format.STRING)
+        cls._fields_ = [(name, cls.C_TYPES[kind]) for name, kind in kinds.items()]
 
 
 class WorkerState(SharedStruct):

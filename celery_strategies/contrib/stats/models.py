@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
+from annotationlib import Format, get_annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, ClassVar, Self
 
@@ -177,7 +178,9 @@ class Stats(Figures):
 
 
 #: The attributes of ``Stats`` that count something.
-COUNTERS = tuple(counter.name for counter in fields(Stats) if counter.type == "int")
+COUNTERS = tuple(
+    name for name, kind in get_annotations(Stats, format=Format.STRING).items() if kind == "int"
+)
 
 
 @dataclass

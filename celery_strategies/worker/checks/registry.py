@@ -21,10 +21,10 @@ from typing import Literal
 
 from celery_strategies.settings import CheckName, Settings
 
-Scope = Literal["queues", "app", "server", "stock", "jobs", "workers", "fleet", "probe"]
+type Scope = Literal["queues", "app", "server", "stock", "jobs", "workers", "fleet", "probe"]
 #: The last two cannot be silenced: workers would not start, and the other checks may not have run.
-Kind = CheckName | Literal["broker", "settings"]
-Check = Callable[..., Iterable["Finding"]]
+type Kind = CheckName | Literal["broker", "settings"]
+type Check = Callable[..., Iterable[Finding]]
 
 CHECKS: dict[Check, Scope] = {}
 #: These findings stay until someone changes the configuration. They explain no sudden outage.

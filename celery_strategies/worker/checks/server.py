@@ -16,7 +16,7 @@ from celery_strategies.errors import truncate_line
 from celery_strategies.worker.checks.registry import Finding, register
 
 #: Returns the queues of each stock worker.
-Poll = Callable[[], Mapping[str, set[str]]]
+type Poll = Callable[[], Mapping[str, set[str]]]
 #: Seconds to wait for the workers' replies.
 POLL_TIMEOUT = 1
 #: What a full server does under each kind of eviction policy.

@@ -42,7 +42,7 @@ def get_hints(monkeypatch):
         ("redis<5.0,>=4.6.0", "celery 5.5"),
         ("click<8.2", "celery 5.5"),
         ("python_dateutil==2.8.2", "celery 5.5"),
-        ("billiard==4.2.0", ""),
+        ("billiard==4.2.1", "celery 5.5"),
         ('celery<5; extra == "old"', "celery 5.5, celery 5.7"),
         ("celery (((", "celery 5.5, celery 5.7"),
     ],

@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 from celery_strategies.admin.diagnosis.slot_history import SlotHistory
 from celery_strategies.contrib.stats.models import UsageByTenant
 
-Factor = Literal["arrivals", "run times", "slots"]
+type Factor = Literal["arrivals", "run times", "slots"]
 
 #: In seconds. Shorter waits are those of a fleet that is merely busy.
 MIN_WAIT = 10
