@@ -25,6 +25,7 @@ from collections import ChainMap
 from enum import Enum
 from functools import cache
 from importlib import import_module
+from inspect import getmembers
 from itertools import zip_longest
 from operator import attrgetter
 from pathlib import Path
@@ -245,10 +246,11 @@ def _insert_values(source: str, kombu_names: KombuNames) -> str:
         AttributeError: Python has no such name.
     """
     fields = {name.upper(): value for name, value in kombu_names._asdict().items()}
-    extra = {name: value for module in import_key_modules() for name, value in vars(module).items()}
+    # Not vars(), which leaves a lazy import unresolved.
+    extra = {name: value for module in import_key_modules() for name, value in getmembers(module)}
     shared = SimpleNamespace(
-        constants=SimpleNamespace(**{**extra, **vars(constants)}),
-        models=SimpleNamespace(**{**extra, **vars(models)}),
+        constants=SimpleNamespace(**extra | dict(getmembers(constants))),
+        models=SimpleNamespace(**extra | dict(getmembers(models))),
         kombu_names=SimpleNamespace(**fields),
     )
     return re.sub(

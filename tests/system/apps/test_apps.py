@@ -5,6 +5,7 @@ from __future__ import annotations
 import compileall
 import os
 import shutil
+import subprocess
 import sys
 from collections import Counter
 from contextlib import closing, contextmanager
@@ -160,6 +161,28 @@ def test_the_tour_in_an_image_that_has_only_bytecode(tmp_path, redis):
     for source in image.rglob("*.py"):
         source.unlink()
     take_tour(tmp_path, redis, "base_that_converts", str(image))
+
+
+@pytest.mark.slow
+def test_the_tour_where_all_imports_are_lazy(tmp_path, redis, monkeypatch):
+    monkeypatch.setenv("PYTHON_LAZY_IMPORTS", "all")
+    take_tour(tmp_path, redis, "plain")
+
+
+@pytest.mark.parametrize("package", ["worker.checks", "admin.diagnosis"])
+def test_lazy_imports_leave_out_no_check(package):
+    code = (
+        f"from importlib import import_module; import_module('celery_strategies.{package}');"
+        "from celery_strategies.worker.checks.registry import CHECKS;"
+        "print(*sorted(check.__name__ for check in CHECKS))"
+    )
+    usual, lazy = (
+        subprocess.check_output(
+            [sys.executable, "-X", f"lazy_imports={mode}", "-c", code], cwd=ROOT
+        ).split()
+        for mode in ("normal", "all")
+    )
+    assert lazy == usual != []
 
 
 def test_the_tour_has_every_command():
