@@ -95,7 +95,7 @@ def test_a_server_that_starts_after_the_worker_is_refused_too(app, start_redis, 
         pytest.param(deny("-info"), ["server"], id="no INFO"),
         pytest.param(deny("-client"), ["polling"], id="no CLIENT"),
         pytest.param(deny("-bzpopmin"), ["polling"], id="no BZPOPMIN"),
-        pytest.param((), ["polling"], id="Kvrocks", marks=needs_kvrocks),
+        pytest.param((), ["polling", "network outages"], id="Kvrocks", marks=needs_kvrocks),
     ],
 )
 def test_a_server_without_optional_commands_runs_jobs(
