@@ -1,5 +1,7 @@
 """pretix's own settings, and on top of them those of this package. No file of pretix is changed."""
 
+import json.decoder
+
 from pretix.settings import *  # noqa: F403
 
 INSTALLED_APPS = [*INSTALLED_APPS, "celery_strategies", "pretix_fair_share.FairShareConfig"]  # noqa: F405
@@ -23,3 +25,6 @@ class WithoutMigrations(dict):
 
 
 MIGRATION_MODULES = WithoutMigrations()
+
+# pretix 2026.10 deletes from this mapping when it starts, and Python 3.15 has made it immutable.
+json.decoder._CONSTANTS = dict(json.decoder._CONSTANTS)
