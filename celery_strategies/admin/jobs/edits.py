@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from bisect import bisect_right
 from dataclasses import dataclass
-from typing import Any
 
 from celery import Celery
 
@@ -103,12 +102,8 @@ class JobEditor:
     def move(self, to: str, *, create: bool) -> OperationResult:
         """Move jobs to the back of another queue."""
         require_transport_options(self.app)
-        operation = self._begin(
-            "move",
-            UNFINISHED_STATES,
-            ignores=lambda name: name == to or is_broadcast_queue(name),
-            to=to,
-        )
+        operation = self._begin("move", UNFINISHED_STATES, to=to)
+        operation.search.ignore(lambda name: name == to or is_broadcast_queue(name))
         configured = self.app.amqp.queues.get(validate_name(to))
         if not create:
             require_queue(self.app, self.store, to)
@@ -132,10 +127,10 @@ class JobEditor:
         operation = self._begin("delete", set(JobState))
         return self._run(operation, lambda job: Edit(job.stored), applies_to_all=True)
 
-    def _begin(self, name: str, states: set[JobState], **options: Any) -> Operation:
-        """Return an operation on the selected jobs in *states*. The *options* are those of its class."""
+    def _begin(self, name: str, states: set[JobState], **details: object) -> Operation:
+        """Return an operation on the selected jobs in *states*. The audit log gets *name* and *details*."""
         operation = Operation(
-            self.app, self.store, self.actor, name, self.selector, states, **options
+            self.app, self.store, self.actor, name, self.selector, states, **details
         )
         if self.ended_before is not None:
             operation.ended_before = min(operation.ended_before, self.ended_before)

@@ -43,10 +43,7 @@ type EditFunction = Callable[[Job], Edit | str | None]
 
 
 class Operation:
-    """Apply an edit function to the selected jobs in some states, and record that in the audit log.
-
-    The log gets *name* and *details*. The queues for which *ignores* returns True are not searched.
-    """
+    """Apply an edit function to the selected jobs in some states, and record that in the audit log."""
 
     #: A dry run reads so many waiting jobs even if it could count them by the lengths of their lists.
     MAX_READ_FOR_COUNT = 0
@@ -59,8 +56,6 @@ class Operation:
         name: str,
         selector: JobSelector,
         states: set[JobState],
-        *,
-        ignores: Callable[[str], bool] = lambda _: False,
         **details: object,
     ) -> None:
         if not (selected_states := selector.get_states() & states):
@@ -74,7 +69,6 @@ class Operation:
         self.search = Search(app, store, narrowed, thorough=not selector.ids, with_bodies=True)
         for part in self.search.parts:  # No edit depends on why a job waits.
             part.reads_limits = not selected_states >= QUEUED_STATES
-        self.search.ignores = ignores
         confine_to_app(self.search)
         self.app = app
         self.store = store

@@ -38,9 +38,7 @@ def confine_to_app(search: Search) -> None:
             f"{get_app_name(search.app)}: in {format_names(names)}. Name the queue that you mean"
         )
     # A matching job may yet arrive there.
-    ignores = search.ignores
-    search.ignores = lambda queue: queue not in own or ignores(queue)
-    search.forget_queues()
+    search.ignore(lambda queue: queue not in own)
 
 
 def _read_owners(search: Search) -> dict[str, set[str]]:

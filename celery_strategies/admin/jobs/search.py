@@ -99,7 +99,7 @@ class Search:
         self.store = store
         self.selector = selector
         self._thorough = thorough
-        #: Returns True for the queues to leave out. Set it before the search begins.
+        #: Returns True for the queues to leave out.
         self.ignores: Callable[[str], bool] = lambda _: False
         deadline = time.monotonic() + timeout
         self.parts: list[StoreSearch] = []
@@ -125,6 +125,12 @@ class Search:
         """The queues to search."""
         max_keys = MAX_KEYS_FOR_IDS if self.selector.ids else MAX_SCANNED_KEYS
         return self._find_queues(math.inf if self._thorough else max_keys)
+
+    def ignore(self, is_ignored: Callable[[str], bool]) -> None:
+        """Also leave out the queues for which a function returns True. Call this before the search begins."""
+        earlier = self.ignores
+        self.ignores = lambda queue: earlier(queue) or is_ignored(queue)
+        self.forget_queues()
 
     def forget_queues(self) -> None:
         """Make the next search look up the queues again."""

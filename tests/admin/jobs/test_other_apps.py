@@ -58,8 +58,11 @@ def test_the_commands_and_the_dashboard_refuse_too(app, run_as, send, command, g
 
 
 @pytest.mark.parametrize("change", ["retry", "run-now", "move --to jobs"])
-def test_every_other_change_is_refused_too(app, run_as, send, command, change):
-    run_as("shop", "jobs"), run_as("blog", "posts")
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_every_other_change_is_refused_too(app, run_as, send, command, change, is_stopped):
+    workers = run_as("shop", "jobs"), run_as("blog", "posts")
+    for worker in workers if is_stopped else ():
+        worker.stop()
     send("a", "posts", task_id="a", countdown=600)
     before = Client(app).list_jobs(JobSelector()).jobs
     assert "in posts (blog)" in command(f"jobs {change} --task * --force", exit_code=1)
