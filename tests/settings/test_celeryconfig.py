@@ -76,6 +76,13 @@ ORDERS = {
 }
 
 
+def postpone_standby_poll(redis):
+    """Put off the standby's next poll, which would take any job that the preferred worker has not fetched yet."""
+    hashes = redis.client.scan_iter("strategies:worker:*", _type="hash")
+    [key] = [key for key in hashes if redis.client.hexists(key, "standby")]
+    redis.client.hset(key, "next_poll", (redis.client.time()[0] + 3600) * 1000)
+
+
 def test_a_celeryconfig_gives_every_way_to_order_jobs(redis, start_worker, log, tmp_path):
     for name, text in {"celeryconfig": CELERYCONFIG, "proj": PROJECT, "handlers": HANDLERS}.items():
         (tmp_path / f"{name}.py").write_text(text.format(url=redis.url))
@@ -114,10 +121,11 @@ def test_a_celeryconfig_gives_every_way_to_order_jobs(redis, start_worker, log, 
     assert take_log(13) == "x1 y1 x2 urgent a a a b a a a b low"
     assert worker.end() == 0
 
-    # The worker with the higher consumer priority runs everything. A tenant's limit works along with fair share.
+    # Between a standby's polls, the preferred worker runs everything. A tenant's limit works along with fair share.
     standby = start("ledger,exports", "-n", "standby@test", slots=2)
     primary = start("ledger,exports", "-n", "primary@test", "--consumer-priority", "10", slots=2)
     standby.wait_for_line("Standing by", 2)
+    postpone_standby_poll(redis)
     produce(
         "from handlers import export; [export.apply_async(kwargs={'by': 'a'}, queue='exports') for _ in 'ab']"
     )
