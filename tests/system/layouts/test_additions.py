@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from celery_strategies import Client, checkpointed
 from celery_strategies.broker.models import CancelledJob, QueueOptions
 from celery_strategies.broker.models.records import JobRecord
@@ -23,16 +25,21 @@ def test_queue_options_and_their_rules_may_have_unknown_fields():
     assert QueueOptions.parse(json.dumps(stored)) == expected
 
 
-def test_a_failed_job_may_have_an_unknown_cause_and_outcome(app, redis, make_worker, send, log):
+@pytest.mark.parametrize("error", ["ValueError", None], ids=["raised", "only a cause"])
+def test_a_failed_job_may_have_an_unknown_cause_and_outcome(
+    app, redis, make_worker, send, log, error
+):
     send("a", "jobs", "fail", task_id="a")
     worker = make_worker()
     worker.drain()
     record = json.loads(redis.client.hget(KEYS.records, "a"))
-    record["failure"].update(cause="evicted", zone=1)
+    record["failure"].update(cause="evicted", error=error, zone=1)
     run = {"started_at": 1000, "ended_at": 2000, "worker": "w", "outcome": "moved", "zone": 1}
     redis.client.hset(KEYS.records, "a", json.dumps({**record, "runs": [run], "zone": 1}))
     with Client(app) as client:
-        assert [run.outcome for run in client.explain("a").job.runs] == ["moved", "failed"]
+        job = client.explain("a").job
+        assert [run.outcome for run in job.runs] == ["moved", "failed"]
+        assert job.failure.error == (error or "StrategiesError")
         client.retry("a")
     worker.drain()
     assert log.read() == ["a", "a"]
