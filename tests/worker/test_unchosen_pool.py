@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.processes import ProcessTree
 from tests.support.waiting import wait_until
-from tests.support.worker import STARTUP_TIMEOUT, project_environment
+from tests.support.worker import STARTUP_TIMEOUT, project_environment, save_coverage
 
 pytestmark = pytest.mark.slow
 
@@ -79,6 +79,7 @@ def start(redis, tmp_path):
         command = [sys.executable, *(arguments.split() if type(arguments) is str else arguments)]
         tree = ProcessTree(command, log, project_environment(redis.url, {}) | env, cwd=tmp_path)
         stack.callback(tree.close)
+        stack.callback(save_coverage, tree.find_pids)
         wait_until(
             lambda: tree.process.poll() is not None or "is ready" in log.read_text(),
             "the worker is ready or has exited",
