@@ -163,7 +163,7 @@ PATCHES = {
         # A broadcast reaches only the workers that run. Results and ``terminate`` call this too.
         Patch("celery.app.control:Control", "revoke", "upstream.patches:_wrap_revoke"),
         # Applies the next patch. That imports redis-py, which a process that never publishes must not pay for.
-        # Also turns the channel's key prefix and priority steps into plain values.
+        # Also turns the channel's key prefix, separator and priority steps into plain values.
         Patch(
             "kombu.transport.virtual.base:Channel",
             "__init__",
@@ -411,7 +411,7 @@ def _wrap_channel_init(initialize: Callable[..., None]) -> Callable[..., None]:
         if channel.connection.driver_type == "redis":
             apply_once(When.REDIS_CHANNEL)
             # Only where an option has set them. Another library's channel for Redis may have neither.
-            for name in vars(channel).keys() & {"global_keyprefix", "priority_steps"}:
+            for name in vars(channel).keys() & {"global_keyprefix", "sep", "priority_steps"}:
                 setattr(channel, name, to_plain(getattr(channel, name)))
 
     return initialize_and_patch

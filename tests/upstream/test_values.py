@@ -152,6 +152,16 @@ def test_a_job_goes_to_the_lists_of_its_queues_value(redis, spell, way, settings
 
 
 @stock_spellings
+def test_a_job_with_a_priority_is_found_behind_a_custom_separator(
+    app, send, make_worker, log, spell
+):
+    app.conf.broker_transport_options = {"sep": spell(":")}
+    send("a", priority=3)
+    make_worker().drain()
+    assert log.read() == ["a"]
+
+
+@stock_spellings
 def test_a_tasks_queue_is_not_the_name_of_an_enum_member(app, spell):
     app.conf.task_routes = {"work": {"queue": spell("reports")}}
     assert repr(get_task_queue(app.tasks["work"])) == "'reports'"
