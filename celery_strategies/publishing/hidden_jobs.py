@@ -12,10 +12,11 @@ from itertools import chain
 from types import SimpleNamespace
 from typing import Any
 
-from celery import Celery, current_app
+from celery import Celery
+from kombu import Connection
 from kombu.exceptions import OperationalError
 
-from celery_strategies.broker.connect import validate_layout
+from celery_strategies.broker.connect import get_address, validate_layout
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.keys import DEFAULT_NAMES
 from celery_strategies.broker.models import QueueSpec
@@ -31,8 +32,12 @@ from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.publishing.routes import get_routed_queues
 from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.settings import read_settings
+from celery_strategies.upstream.app import get_apps
 
 logger = logging.getLogger(__name__)
+
+#: The transport options that decide, with the server's address, which list a queue's name and a priority refer to.
+LIST_OPTIONS = ("sep", "global_keyprefix", "master_name")
 
 
 def count_jobs(channel: Any, queue: str) -> int | None:
@@ -142,10 +147,24 @@ def _locate(channel: Any, queue: str) -> tuple[list[OperatorStore], tuple[int, .
     stores = _borrow_stores(channel, queue)
     keys = stores[0].keys
     used = set(channel.priority_steps)
-    # Only a custom separator needs the app's levels. The current app may be another one, whose settings must stay lazy.
-    if keys.names.sep != DEFAULT_NAMES.sep and current_app.configured:  # type: ignore[attr-defined]
-        used.update(get_used_priorities(current_app, queue, channel.priority_steps))
+    # Only a custom separator needs the levels. A channel does not know its app, which need not be the current one.
+    if keys.names.sep != DEFAULT_NAMES.sep:
+        for app in get_apps():
+            if _has_same_lists(app, channel.connection.client):
+                used.update(get_used_priorities(app, queue, channel.priority_steps))
     return stores, keys.get_own_priorities(sorted(used))
+
+
+def _has_same_lists(app: Celery, connection: Connection) -> bool:
+    """Return whether an app keeps its queues where a connection looks for them. Lazy settings stay lazy."""
+    if not app.configured:  # type: ignore[attr-defined]
+        return False
+    options, others = app.conf.broker_transport_options or {}, connection.transport_options or {}
+    if any((options.get(name) or None) != (others.get(name) or None) for name in LIST_OPTIONS):
+        return False
+    brokers = (create() for create in (app.connection_for_write, app.connection_for_read))
+    servers = (server for broker in brokers for server in (broker, *map(Connection, broker.alt)))
+    return get_address(connection) in map(get_address, servers)
 
 
 def _borrow_stores(channel: Any, queue: str | None = None) -> list[OperatorStore]:

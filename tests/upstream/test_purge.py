@@ -6,12 +6,15 @@ import signal
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
 import pytest
+from celery import Celery
 from kombu import Connection, Queue
 
 from celery_strategies import Backoff, Client, JobSelector, debounce, unique
+from celery_strategies.upstream.app import keep_current_app
 from tests.support.waiting import wait_until
 from tests.support.worker import project_environment
 
@@ -21,7 +24,6 @@ from tests.support.worker import project_environment
 )
 def backlog(request, redis, app, send, make_worker, log):
     """Leave one job each that is scheduled, throttled, classified, and in a priority level that Kombu lacks."""
-    # The worker also makes the app current. With a custom separator, only the app tells which lists are priorities.
     app.conf.update(
         broker_transport_options=request.param,
         strategies_fair_share=True,
@@ -90,6 +92,47 @@ def test_an_app_that_does_not_use_the_package_loses_no_other_queue_and_runs_no_s
         assert Queue("shard", channel=connection.default_channel).purge() == 1
     assert redis.client.keys() == ["shard:1"]
     assert "cmdstat_evalsha" not in redis.client.info("commandstats")
+
+
+@pytest.mark.parametrize(
+    ("database", "options"),
+    [
+        (0, {}),
+        (0, {"sep": ":", "global_keyprefix": "other:"}),
+        (0, {"sep": ":", "master_name": "other"}),
+        (1, {"sep": ":"}),
+    ],
+    ids=["separator", "prefix", "master", "database"],
+)
+def test_the_levels_of_an_app_with_other_keys_do_not_extend_a_purge(
+    redis, app, send, database, options
+):
+    app.conf.broker_transport_options = {"sep": ":"}
+    send("purged")
+    send("other", "jobs:1")
+    with keep_current_app(), Celery(broker=f"{redis.url[:-1]}{database}") as other:
+        other.conf.update(broker_transport_options=options, strategies_priority_levels=3)
+        other.finalize()  # Loads the settings.
+        with app.connection() as connection:
+            assert connection.default_channel.queue_purge("jobs") == 1
+    assert get_jobs(redis) == ["jobs:1"]
+
+
+@pytest.mark.parametrize("url", ["{up}", "{down};{up}"], ids=["one server", "failover"])
+def test_a_purge_finds_the_levels_in_a_thread_where_the_app_is_not_current(
+    redis, start_redis, app, send, url
+):
+    (down := start_redis()).stop()
+    app.conf.update(
+        broker_url=url.format(up=redis.url, down=down.url),
+        broker_transport_options={"sep": ":"},
+        strategies_priority_levels=3,
+    )
+    send("urgent", priority=1)
+    assert get_jobs(redis) == ["jobs:1"]
+    with ThreadPoolExecutor() as threads:
+        assert threads.submit(app.control.purge).result() == 1
+    assert not get_jobs(redis)
 
 
 def test_a_queue_with_the_name_of_an_unused_priority_list_survives(
