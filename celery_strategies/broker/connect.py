@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from typing import Any, NamedTuple, Protocol, cast, runtime_checkable
@@ -27,6 +27,8 @@ from celery_strategies.settings import Settings, WorkerPlacement
 from celery_strategies.upstream import broker as upstream
 from celery_strategies.values import is_plain, to_plain
 
+#: The transport options that decide, with the server's address, which list a queue's name and a priority refer to.
+LIST_OPTIONS = ("sep", "global_keyprefix", "master_name")
 #: Seconds without a reply after which a connection counts as lost. No script takes nearly as long.
 REPLY_TIMEOUT = 5
 #: With Kombu's own default of 10, short jobs would be a quarter slower if Redis is a millisecond away.
@@ -144,6 +146,22 @@ def get_kombu_names(connection: Connection) -> KombuNames:
         str(getattr(transport.Channel, name) if options.get(name) is None else options[name])
         for name in KombuNames._fields
     )
+
+
+def has_same_lists(channel: Any, brokers: Iterable[Connection], options: Mapping[str, Any]) -> bool:
+    """Return whether a Kombu channel looks for its queues where any of some brokers has them.
+
+    Args:
+        channel: A channel to Redis.
+        brokers: Read only if the options match, since creating a connection imports its transport.
+        options: The transport options of the brokers.
+    """
+    connection = channel.connection.client
+    others = connection.transport_options or {}
+    if any((options.get(name) or None) != (others.get(name) or None) for name in LIST_OPTIONS):
+        return False
+    servers = (server for broker in brokers for server in (broker, *map(Connection, broker.alt)))
+    return get_address(connection) in map(get_address, servers)
 
 
 def split_failover_list(

@@ -13,10 +13,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from celery import Celery
-from kombu import Connection
 from kombu.exceptions import OperationalError
 
-from celery_strategies.broker.connect import get_address, validate_layout
+from celery_strategies.broker.connect import has_same_lists, validate_layout
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.keys import DEFAULT_NAMES
 from celery_strategies.broker.models import QueueSpec
@@ -35,9 +34,6 @@ from celery_strategies.settings import read_settings
 from celery_strategies.upstream.app import get_apps
 
 logger = logging.getLogger(__name__)
-
-#: The transport options that decide, with the server's address, which list a queue's name and a priority refer to.
-LIST_OPTIONS = ("sep", "global_keyprefix", "master_name")
 
 
 def count_jobs(channel: Any, queue: str) -> int | None:
@@ -150,21 +146,17 @@ def _locate(channel: Any, queue: str) -> tuple[list[OperatorStore], tuple[int, .
     # Only a custom separator needs the levels. A channel does not know its app, which need not be the current one.
     if keys.names.sep != DEFAULT_NAMES.sep:
         for app in get_apps():
-            if _has_same_lists(app, channel.connection.client):
+            if _reaches_app(channel, app):
                 used.update(get_used_priorities(app, queue, channel.priority_steps))
     return stores, keys.get_own_priorities(sorted(used))
 
 
-def _has_same_lists(app: Celery, connection: Connection) -> bool:
-    """Return whether an app keeps its queues where a connection looks for them. Lazy settings stay lazy."""
+def _reaches_app(channel: Any, app: Celery) -> bool:
+    """Return whether a channel reaches an app's queues. Settings that are lazy stay so."""
     if not app.configured:  # type: ignore[attr-defined]
         return False
-    options, others = app.conf.broker_transport_options or {}, connection.transport_options or {}
-    if any((options.get(name) or None) != (others.get(name) or None) for name in LIST_OPTIONS):
-        return False
     brokers = (create() for create in (app.connection_for_write, app.connection_for_read))
-    servers = (server for broker in brokers for server in (broker, *map(Connection, broker.alt)))
-    return get_address(connection) in map(get_address, servers)
+    return has_same_lists(channel, brokers, app.conf.broker_transport_options or {})
 
 
 def _borrow_stores(channel: Any, queue: str | None = None) -> list[OperatorStore]:
