@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from copy import copy
 from enum import Enum
 from types import NoneType
-from typing import Any
+from typing import Any, cast
 from uuid import UUID
 
 from kombu import Queue
@@ -78,6 +78,28 @@ def to_plain_queue(queue: Queue) -> Queue:
     plain = copy(queue)
     plain.name, plain.routing_key = to_plain((queue.name, queue.routing_key))
     return plain
+
+
+class _Separator(str):
+    """Text that stands for other text in an f-string, as an enum member does, but that any process can load."""
+
+    formatted: str
+
+    def __format__(self, spec: str) -> str:
+        return format(self.formatted, spec)
+
+
+def to_plain_separator(separator: object) -> str:
+    """Return Kombu's ``sep`` without the app's class, but with both of the spellings that Kombu gives it.
+
+    Kombu joins a binding with an enum member's value, but names a list with an f-string, which may give the member's
+    name. Producers without this package keep doing so, and workers must find their jobs.
+    """
+    plain, formatted = to_plain(separator), format(separator)
+    if plain != formatted:
+        plain = _Separator(plain)
+        plain.formatted = formatted
+    return cast("str", plain)
 
 
 def to_id(value: object) -> str:

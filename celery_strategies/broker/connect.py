@@ -25,7 +25,7 @@ from celery_strategies.broker.store import Store
 from celery_strategies.errors import ImproperlyConfigured, unsupported_broker
 from celery_strategies.settings import Settings, WorkerPlacement
 from celery_strategies.upstream import broker as upstream
-from celery_strategies.values import is_plain, to_plain
+from celery_strategies.values import is_plain, to_plain, to_plain_separator
 
 #: The transport options that decide, with the server's address, which list a queue's name and a priority refer to.
 LIST_OPTIONS = ("sep", "global_keyprefix", "master_name")
@@ -141,11 +141,20 @@ def validate_layout(store: Store) -> None:
 def get_kombu_names(connection: Connection) -> KombuNames:
     """Return the names that a connection's channels use: the transport options, or else the channel's defaults."""
     transport: Any = connection.transport
-    options = to_plain(connection.transport_options or {})
+    options = _get_plain_options(connection)
     return KombuNames._make(
-        str(getattr(transport.Channel, name) if options.get(name) is None else options[name])
+        format(getattr(transport.Channel, name) if options.get(name) is None else options[name])
         for name in KombuNames._fields
     )
+
+
+def _get_plain_options(connection: Connection) -> dict[str, Any]:
+    """Return a connection's transport options, without the app's enum members, lazy strings and proxies."""
+    given = connection.transport_options or {}
+    options: dict[str, Any] = to_plain(given)
+    if options.get("sep") is not None:
+        options["sep"] = to_plain_separator(given["sep"])
+    return options
 
 
 def has_same_lists(channel: Any, brokers: Iterable[Connection], options: Mapping[str, Any]) -> bool:
@@ -178,7 +187,7 @@ def split_failover_list(
     # The other options are for Kombu's own retries, or for the app. The sidecar could not load their functions.
     options = {
         name: value
-        for name, value in (info["transport_options"] or {}).items()
+        for name, value in _get_plain_options(connection).items()
         if name in transport.Channel.from_transport_options or is_plain(value)
     }
     arguments: dict[str, Any] = {

@@ -171,4 +171,4 @@ def count_refusal(channel: Any, queue: str, tenant: str) -> None:
 def get_channel_keys(channel: Any, prefix: str) -> Keys:
     """Return the names of a channel's keys under a key prefix."""
     names = KombuNames(*(to_plain(getattr(channel, name)) or "" for name in KombuNames._fields))
-    return Keys(names._replace(global_keyprefix=prefix))
+    return Keys(names._replace(global_keyprefix=prefix, sep=format(channel.sep)))

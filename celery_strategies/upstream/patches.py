@@ -71,7 +71,7 @@ from celery_strategies.upstream.app import (
     make_queues_plain,
     override_queue_size,
 )
-from celery_strategies.values import to_plain, to_plain_queue
+from celery_strategies.values import to_plain, to_plain_queue, to_plain_separator
 
 if TYPE_CHECKING:
     from celery.worker import WorkController
@@ -411,8 +411,10 @@ def _wrap_channel_init(initialize: Callable[..., None]) -> Callable[..., None]:
         if channel.connection.driver_type == "redis":
             apply_once(When.REDIS_CHANNEL)
             # Only where an option has set them. Another library's channel for Redis may have neither.
-            for name in vars(channel).keys() & {"global_keyprefix", "sep", "priority_steps"}:
+            for name in vars(channel).keys() & {"global_keyprefix", "priority_steps"}:
                 setattr(channel, name, to_plain(getattr(channel, name)))
+            if "sep" in vars(channel):
+                channel.sep = to_plain_separator(channel.sep)
 
     return initialize_and_patch
 

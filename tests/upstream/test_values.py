@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 from types import MappingProxyType
 from unittest.mock import patch
 from uuid import UUID
@@ -26,6 +27,7 @@ from celery_strategies import (
     tenant,
     unique,
 )
+from celery_strategies.broker.connect import split_failover_list
 from celery_strategies.contrib.topics import EventBus
 from celery_strategies.publishing.limits import get_job_limits
 from celery_strategies.publishing.routes import get_task_queue
@@ -153,12 +155,22 @@ def test_a_job_goes_to_the_lists_of_its_queues_value(redis, spell, way, settings
 
 @stock_spellings
 def test_a_job_with_a_priority_is_found_behind_a_custom_separator(
-    app, send, make_worker, log, spell
+    app, redis, send, make_worker, log, spell
 ):
     app.conf.broker_transport_options = {"sep": spell(":")}
-    send("a", priority=3)
+    send("a b", priority=3)
+    # The list of 0.1.0, and of a producer without this package, has the name of an enum member in it.
+    assert redis.client.keys("jobs*") == [f"jobs{spell(':')}3"]
+    with app.connection_for_write() as connection, Client(app) as client:
+        assert connection.default_channel.queue_declare("jobs").message_count == 2
+        assert len(client.list_jobs(JobSelector(queue="jobs")).jobs) == 2
+        # The channels that a worker opens for itself must read the bindings and fill the lists of the app's.
+        [server] = pickle.loads(pickle.dumps(split_failover_list(connection)))
+        with server:
+            assert server.default_channel.get_table("jobs") == [("jobs", "", "jobs")]
+            app.send_task("work", ["c"], queue="jobs", priority=3, connection=server)
     make_worker().drain()
-    assert log.read() == ["a"]
+    assert log.read() == ["a", "b", "c"]
 
 
 @stock_spellings
@@ -273,7 +285,11 @@ def test_topics(app, make_worker, spell):
 
 @pytest.mark.parametrize("spelling", STOCK_SPELLINGS)
 def test_a_worker_serves_such_an_app(app, start_worker, log, spelling):
-    app.conf.broker_transport_options = {"global_keyprefix": "shop:", "priority_steps": [0, 5]}
+    app.conf.broker_transport_options = {
+        "global_keyprefix": "shop:",
+        "sep": as_member(":"),
+        "priority_steps": [0, 5],
+    }
     worker = start_worker(
         "", slots=3, project="tests.upstream.values_project", env={"SPELLING": spelling}
     )

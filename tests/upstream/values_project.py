@@ -9,7 +9,7 @@ from kombu import Queue
 
 from celery_strategies import limit
 from tests.support.project import app
-from tests.support.spellings import STOCK_SPELLINGS
+from tests.support.spellings import STOCK_SPELLINGS, as_member
 
 spell = STOCK_SPELLINGS[os.environ["SPELLING"]]
 app.conf.update(
@@ -21,6 +21,7 @@ app.conf.update(
     broker_transport_options=MappingProxyType(
         {
             "global_keyprefix": spell("shop:"),
+            "sep": as_member(":"),
             "priority_steps": [spell(0), spell(5)],
             "socket_keepalive_options": MappingProxyType({}),
             "retry_policy": {"errback": lambda *_: None},
