@@ -81,7 +81,7 @@ class Controls:
         """End the pause of a target."""
         queue, tenant, _ = target = Target.parse(names)
         stores = find_stores(self.app, self.store, target, is_undo=True)
-        now = queries.get_time(self.store)
+        now = self.store.get_time()
         paused = set[str | None]()  # The queues in which the target is paused. None stands for all.
         for store in stores:
             with self._despite_outages():

@@ -13,7 +13,7 @@ from celery_strategies.admin.formatting import format_rule
 from celery_strategies.broker.models import LimitId, QueueOptions
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.limits import Limit, get_limits, get_overall_options
-from celery_strategies.broker.operations.queries import get_queue_options, get_time
+from celery_strategies.broker.operations.queries import get_queue_options
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.errors import invalid_setting
@@ -106,7 +106,7 @@ def describe_skipped_queues(excluded: Collection[str]) -> str | None:
 def read_limit(app: Celery, store: PartitionStore, limit_id: LimitId) -> Limit:
     """Return a limit with its whole rule. The app supplies what no worker has stored yet."""
     settings = read_settings(app.conf)[0]
-    now = get_time(store)
+    now = store.get_time()
     if limit_id.scope == "task":
         declared = find_declared_rule(app, settings.limits, str(limit_id.name))
         return get_limits(store, [limit_id], now, assumed=declared)[limit_id]

@@ -78,7 +78,7 @@ def find_stores(
 def _is_reachable(store: PartitionStore) -> bool:
     """Return False for a partition of a cluster that does not answer. A single server raises at its next command."""
     try:
-        return store.partition is None or bool(queries.get_time(store))
+        return store.partition is None or bool(store.get_time())
     except ConnectionLost:
         return False
 

@@ -153,7 +153,7 @@ class WaitingJobs:
             for key, (_, envelope) in earliest.items()
         }
         store = self._context.store
-        workers = get_workers(store, queries.get_time(store)) if earliest else []
+        workers = get_workers(store, store.get_time()) if earliest else []
         find_sharers = cache(partial(_find_sharers, workers))
         own = []
         for key, (queue, _) in earliest.items():

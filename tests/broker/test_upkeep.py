@@ -9,7 +9,6 @@ import pytest
 
 from celery_strategies.broker.models import JobStage, QueueSpec, TaskLimit, WorkerInfo
 from celery_strategies.broker.models.workers import PendingWork
-from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
@@ -187,7 +186,7 @@ def test_an_outage_between_two_rare_heartbeats_ends_no_lease(fleet: Fleet):
 
     def expire_lease(age_ms: int) -> None:
         fleet.client.zadd(
-            "strategies:workers", {"frequent": round(1000 * get_time(fleet.store)) - age_ms}
+            "strategies:workers", {"frequent": round(1000 * fleet.store.get_time()) - age_ms}
         )
 
     find_stale()

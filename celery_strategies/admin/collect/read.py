@@ -216,7 +216,7 @@ def find_excluded_queues(app: Celery, stores: Iterable[PartitionStore]) -> set[s
     excluded = set(read_settings_ignoring_conflicts(app.conf).fair_share_exclude)
     with_tenants = set[str]()
     for store in stores:
-        for worker in get_workers(store, queries.get_time(store)):
+        for worker in get_workers(store, store.get_time()):
             if worker.is_alive and worker.tenant_header:
                 excluded.update(filterfalse(is_broadcast_queue, worker.queues))
         options = queries.get_queue_options(store)
@@ -311,7 +311,7 @@ class Collector:
         self.app = app
         self.store = store
         self.reader = MessageReader(store, with_bodies=False)
-        self.now = queries.get_time(store)
+        self.now = store.get_time()
         self.overrides = get_overrides(store, self.now)
         self.paused = {limit.id for limit in self.overrides.values() if limit.paused_until}
         self._paused_tasks = {each.paused_task for each in self.paused if each.paused_task}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from celery_strategies.broker.operations import queries
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.contrib.stats.buckets import Resolution
 from celery_strategies.contrib.stats.models import UsageByTenant
@@ -14,7 +13,7 @@ from celery_strategies.contrib.stats.store import get_usage
 def read_usage_history(store: PartitionStore, queue: str, period: float) -> list[UsageByTenant]:
     """Do the work of ``Client.get_usage_history``."""
     length = Resolution.select(period).interval
-    now = queries.get_time(store)
+    now = store.get_time()
     parts = defaultdict[float, list[UsageByTenant]](list)
     for own in store.partitions.get_mapped(queue):
         _, intervals = get_usage(own, queue, now, period)

@@ -275,7 +275,7 @@ class StoreSearch:
         self.needs_eta = False
         #: Whether to read the tenants' limits. Without them, the jobs that those hold back count as waiting.
         self.reads_limits = True
-        self.now = queries.get_time(store)
+        self.now = store.get_time()
         self.reader = MessageReader(store, with_bodies=with_bodies)
         #: Why jobs could not be read in full. By fingerprint, because a job may be seen twice.
         self.left_out: dict[str, str] = {}

@@ -17,7 +17,6 @@ from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.models import QueueOptions, QueueSpec, is_broadcast_queue
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.limits import get_overrides
-from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.broker.store.base import PAGE_SIZE
@@ -198,17 +197,17 @@ def await_heartbeats(store: PartitionStore) -> None:
     A worker may just have been told to stop. Or it was just killed, and no stock worker would recover its jobs later.
     """
     deadline = time.monotonic() + MAX_WAIT
-    start = get_time(store)
+    start = store.get_time()
     while time.monotonic() < deadline and any(
         worker.is_alive and worker.last_heartbeat < start + (0 if worker.stopping else STOP_DELAY)
-        for worker in get_workers(store, get_time(store))
+        for worker in get_workers(store, store.get_time())
     ):
         time.sleep(POLL_INTERVAL)
 
 
 def count_held_jobs(store: PartitionStore, queues: Collection[str]) -> Counter[str]:
     """Return by worker name how many jobs of some queues are running. This loads no deleted Redis Function."""
-    jobs = (job for worker in get_workers(store, get_time(store)) for job in worker.running_jobs)
+    jobs = (job for worker in get_workers(store, store.get_time()) for job in worker.running_jobs)
     return Counter(job.worker for job in jobs if job.queue in queues)
 
 

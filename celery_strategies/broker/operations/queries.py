@@ -150,19 +150,13 @@ class StoredQueue(NamedTuple):
     weight_overrides: dict[str | None, float]
 
 
-def get_time(store: Store) -> float:
-    """Return the current time of the Redis server."""
-    seconds, microseconds = store.connection.execute("TIME")
-    return (int(seconds) * 1000 + int(microseconds) // 1000) / 1000
-
-
 def get_pause_end(store: Store, seconds: object) -> int:
     """Return the end of a new pause in ms. Raise ValueError unless *seconds* is positive, or None for no end."""
     if seconds is None:
         return INDEFINITELY
     if not is_number(seconds) or not seconds > 0:
         raise ValueError(f"duration = {seconds!r}: must be a positive number of seconds")
-    return round(min(INDEFINITELY, 1000 * (get_time(store) + seconds)))
+    return round(min(INDEFINITELY, 1000 * (store.get_time() + seconds)))
 
 
 def find_used_queues(store: Store, queues: Sequence[QueueSpec]) -> set[str]:
@@ -606,7 +600,7 @@ def get_subqueue_index(
             if subqueue_id.limit and subqueue_id.limit.paused_task
         }
     )
-    limits = get_limits(store, pauses, get_time(store)) if pauses else {}
+    limits = get_limits(store, pauses, store.get_time()) if pauses else {}
     resumed = {limit.id for limit in limits.values() if not limit.is_suspended}
     return [
         JobList(

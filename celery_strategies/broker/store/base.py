@@ -66,6 +66,11 @@ class BaseStore:
         if self.functions:
             self.functions.on_disconnect()
 
+    def get_time(self) -> float:
+        """Return the server's Unix time in seconds."""
+        seconds, microseconds = self.connection.execute("TIME")
+        return (int(seconds) * 1000 + int(microseconds) // 1000) / 1000
+
     def ping(self) -> None:
         """Raise ConnectionLost if the server does not answer, or ResponseError if it refuses to."""
         self.connection.execute("PING")

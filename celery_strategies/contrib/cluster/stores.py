@@ -23,7 +23,6 @@ from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.models import LimitId, QueueSpec
 from celery_strategies.broker.operations.limits import get_overrides
-from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.partitions import Partitions, PartitionStore
 from celery_strategies.broker.store import Store
@@ -203,6 +202,6 @@ def _read_pauses(store: PartitionStore) -> dict[LimitId, float]:
     """Return the end of each pause that applies in all queues, as a Unix time."""
     return {
         limit: record.paused_until
-        for limit, record in get_overrides(store, get_time(store)).items()
+        for limit, record in get_overrides(store, store.get_time()).items()
         if record.paused_until and (limit.paused_task or limit.scope == "overall")
     }

@@ -17,7 +17,6 @@ from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
 from celery_strategies.broker.models import ExceptionDetails, Placement, QueueOptions, QueueSpec
 from celery_strategies.broker.operations.audit import iter_audit_log
 from celery_strategies.broker.operations.editing import cancel_jobs
-from celery_strategies.broker.operations.queries import get_time
 from celery_strategies.contrib.resumable.models import Checkpoint
 from tests.support import signing
 from tests.support.client import cancel_job
@@ -217,7 +216,7 @@ def test_a_cancel_outlasts_the_eta_of_a_job_that_a_slot_is_scheduling(
 ):
     reservation = start("a", countdown=86_400)
     command("jobs cancel a -f")
-    store.schedule(reservation.tag, get_time(store) + 86_400)
+    store.schedule(reservation.tag, store.get_time() + 86_400)
     clock.advance(86_401)
     make_worker().drain()
     assert (log.read(), command("jobs list")) == ([], "No job matches.\n")

@@ -13,7 +13,6 @@ import pytest
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
 from celery_strategies.broker.models.stats import encode_stats_entry
-from celery_strategies.broker.operations import queries
 from celery_strategies.contrib.stats.buckets import (
     MAX_COUNTED_TENANTS,
     MAX_WORKERS,
@@ -61,7 +60,7 @@ class Stored:
         list(compact_log(self.store, "jobs"))
 
     def read(self, period=300):
-        return get_usage(self.store, "jobs", queries.get_time(self.store), period)
+        return get_usage(self.store, "jobs", self.store.get_time(), period)
 
     def get_counters(self):
         return self.read()[0]
@@ -78,7 +77,7 @@ class Stored:
 
     def measure(self):
         """Return the bytes of the keys that would be left if they expired by the test's clock."""
-        now = queries.get_time(self.store)
+        now = self.store.get_time()
         keys = [
             f"{TOTALS}:{each.interval}:{start}"
             for each in RESOLUTIONS
