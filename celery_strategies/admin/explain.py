@@ -26,6 +26,7 @@ from celery_strategies.admin.obstacles import ObstacleFinder
 from celery_strategies.admin.snapshot import FINISHED_STATES, JobState, Snapshot
 from celery_strategies.broker.models import CancelReason, DeliveryTag, LimitId
 from celery_strategies.broker.models.messages import parse_time
+from celery_strategies.broker.operations.workers import RegisteredWorker
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.errors import StrategiesError
 
@@ -153,7 +154,7 @@ def explain_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanat
 
 def _explain_in_partition(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanation:
     """Explain a job by the state of its partition alone, since only that partition's workers can fetch it."""
-    description = _describe_job(store, snapshot, job) + _describe_progress(job, snapshot.now)
+    description = _describe_job(snapshot, job) + _describe_progress(job, snapshot.now)
     description += _describe_key(job)
     message = job.stored
     if message.job_list is None:
@@ -208,13 +209,13 @@ def _describe_coming_pauses(snapshot: Snapshot, job: Job) -> str:
     return f". It will wait longer, because {' and '.join(pauses)}" if pauses else ""
 
 
-def _describe_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> str:
+def _describe_job(snapshot: Snapshot, job: Job) -> str:
     """Return the phrase for :attr:`Explanation.description`."""
     if job.finished_at is not None:
         return _describe_end(job, format_time(job.finished_at))
     if job.state is JobState.RUNNING:
         record = job.stored.record
-        description = _describe_reservation(store, snapshot, record.tag if record else None)
+        description = _describe_reservation(snapshot, record.tag if record else None)
         reason = record and record.fields.get("cancelled")
         if reason == CancelReason.CANCELLED.value:
             description += (
@@ -275,28 +276,29 @@ def _describe_key(job: Job) -> str:
     return f". It is unique until its {job.unique_mode}, and has merged {duplicates}"
 
 
-def _describe_reservation(
-    store: PartitionStore, snapshot: Snapshot, tag: DeliveryTag | None
-) -> str:
-    """Describe which worker holds a job, and what happens to the job if that worker is silent or dead."""
+def _describe_reservation(snapshot: Snapshot, tag: DeliveryTag | None) -> str:
+    """Describe which worker holds a job."""
     if tag is None:
         return "is reserved by a stock worker"
     worker = next((worker for worker in snapshot.workers if worker.id == tag.worker_id), None)
     if worker and not worker.is_alive:
-        _, acked_early = store.get_reserved_message(tag)
-        description = f"was running on {worker.name}, which is dead"
-        if worker.silent_until:
-            age = format_age(worker.last_heartbeat, snapshot.now)
-            description = f"may still be running on {worker.name}, which has been silent for {age}"
-        if acked_early:
-            grace = format_duration(worker.get_time_until_failure(snapshot.now), 0)
-            return (
-                f"{description}. The job was acknowledged when it started, so it is kept as failed unless the worker "
-                f"returns within about {grace} (see strategies_lost_job_grace)"
-            )
-        if worker.silent_until:
-            delay = format_duration(worker.silent_until - snapshot.now, 0)
-            return f"{description}. Unless the worker returns, a live one requeues the job within about {delay}"
-        return f"{description}. Any live worker with -P strategies requeues the job"
+        return _describe_absent_worker(worker, tag, snapshot.now)
     run_time = format_duration(snapshot.now - tag.fetched_at_us / 1_000_000)
     return f"has been running on {worker.name if worker else tag.worker_id} for {run_time}"
+
+
+def _describe_absent_worker(worker: RegisteredWorker, tag: DeliveryTag, now: float) -> str:
+    """Describe what happens to a job of a worker whose lease has expired."""
+    age = format_age(worker.last_heartbeat, now)
+    absence = "been silent" if worker.silent_until else "sent no heartbeat"
+    description = f"may still be running on {worker.name}, which has {absence} for {age}"
+    job = next((job for job in worker.running_jobs if job.delivery_tag == tag), None)
+    if job is None:  # It was fetched after the snapshot, so its worker is back.
+        return description
+    delay = format_duration(worker.get_time_until_recovery(job, now), 0)
+    if job.is_acked:
+        return (
+            f"{description}. The job was acknowledged when it started, so it is kept as failed unless the worker "
+            f"returns within about {delay} (see strategies_lost_job_grace)"
+        )
+    return f"{description}. Unless the worker returns, a live one requeues the job within about {delay}"

@@ -308,7 +308,7 @@ class WorkerContext(SlotContext):
                 "Cannot unregister this worker: %s. These jobs may run again if they have acks_late, or else be "
                 "reported as lost: %s",
                 str(error).rstrip("."),
-                ", ".join(self.table.get_unsettled_labels()) or "none",
+                ", ".join(self.table.get_unsettled_labels(self.worker_id).values()) or "none",
             )
 
     def hand_back(self) -> None:

@@ -31,6 +31,7 @@ from celery_strategies.consumer.outcomes import (
     Discarded,
     Ending,
     Finished,
+    Lost,
     Outcome,
     Requeued,
     postpone,
@@ -110,6 +111,18 @@ class Delivery:
         started.
         """
         return self.slot.call_with_retry(lambda store: store.ack_early(self.reservation.tag))
+
+    def confirm_start(self, *, ack: bool) -> Outcome | None:
+        """Take the last steps in Redis before the job starts. Return an outcome if it must not start."""
+        if ack and not self.ack_early():
+            return Lost()
+        # After an outage, other jobs may have this one's locks and permits. A job that starts promptly need not ask.
+        if time.monotonic() > self.slot.reserved_after + self.context.settings.short_lease / 2:
+            tag = self.reservation.tag
+            stored = self.slot.call_with_retry(lambda store: store.get_reservation(tag))
+            if stored and stored.is_detached:
+                return Requeued(RequeueReason.NOT_STARTED)
+        return None
 
     def mark_started(self) -> None:
         """Record that the job starts. If the slot's process dies from now on, the job counts as started."""

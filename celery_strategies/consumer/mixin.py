@@ -46,7 +46,7 @@ from celery_strategies.consumer.ipc.control_log import ControlCommand
 from celery_strategies.consumer.ipc.shared import ERROR_LOG_INTERVAL
 from celery_strategies.consumer.ipc.table import Phase
 from celery_strategies.consumer.locks import ConsumerLocks
-from celery_strategies.consumer.outcomes import Aborted, Failed, Finished, Lost, Outcome, Requeued
+from celery_strategies.consumer.outcomes import Aborted, Failed, Finished, Outcome, Requeued
 from celery_strategies.consumer.queues import (
     resolve_queues,
     validate_queue_names,
@@ -80,11 +80,10 @@ class KombuDelivery(Delivery):
     def run(self, consumer: Any) -> None:
         """Run the callbacks. An exception requeues the message unless it was acked or rejected, and propagates."""
         self.slot.table.set_label(self.slot.index, f"a message of queue {self.reservation.queue}")
-        if consumer.no_ack:
-            if not self.ack_early():
-                self.settle(Lost())
-                return
-            self.is_acked = True
+        if refusal := self.confirm_start(ack=consumer.no_ack):
+            self.settle(refusal)
+            return
+        self.is_acked = bool(consumer.no_ack)
         self.mark_started()
         self.start_run()
         try:

@@ -58,6 +58,9 @@ class Slot:
         self.preferred_queue: str | None = None
         #: When the last fetch began, and when the last fetch after a job did. In ``time.monotonic()`` seconds.
         self._fetched_at = self._job_ended_at = -math.inf
+        #: The earliest time at which Redis may have reserved the slot's job: a fetch that fails may have arrived.
+        self.reserved_after = -math.inf
+        self._first_failed_at = math.inf
 
     @property
     def should_stop(self) -> bool:
@@ -82,6 +85,7 @@ class Slot:
         is_woken = bool(queues) and wakeup_number != worker.answered_wakeup
         state.call_number += 1
         self._fetched_at = time.monotonic()
+        self.reserved_after = min(self._first_failed_at, self._fetched_at)
         had_job = self.table.phases[self.index] >= Phase.FETCHED
         if self._must_make_room():
             close_unused_connections()
@@ -102,10 +106,12 @@ class Slot:
                 on_timer=self.request_promotion,
             )
         except REDIS_ERRORS:
+            self._first_failed_at = self.reserved_after
             worker.fetches_fail_since = worker.fetches_fail_since or self._fetched_at
             raise
         finally:
             self.stores.put(store)
+        self._first_failed_at = math.inf
         worker.fetched_at = self._fetched_at
         worker.fetches_fail_since = 0
         if queues:

@@ -218,7 +218,7 @@ class Settings:
         max_deliveries: Process crashes without progress after which a job is kept as failed; 0 means unlimited.
         lease: Length of a worker's lease, in seconds. By default, see ``usual_lease`` and ``short_lease``.
         heartbeat_interval: Seconds between two renewals of the lease. By default, that follows from the lease.
-        lost_job_grace: Seconds after a lease for which a silent worker keeps its jobs, and none is reported as lost.
+        lost_job_grace: Seconds after a lease for which a worker's jobs neither fail nor start elsewhere.
         unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
         history: How many succeeded, cancelled and expired jobs each queue keeps.
         sentinel_pause: Whether workers pause and disconnect all clients of the old primary in a Sentinel failover.
@@ -285,7 +285,7 @@ class Settings:
 
     @property
     def awaits_silent_workers(self) -> bool:
-        """Whether a worker keeps its jobs beyond its lease while it is connected. An explicit lease is final."""
+        """Whether a worker keeps its jobs beyond its lease. An explicit lease is final."""
         return self.lease is None and self.lost_job_grace > 0
 
     @property

@@ -342,12 +342,11 @@ def test_a_job_of_a_dead_worker_is_reported_as_recoverable_or_lost(
     reservations = [web1.fetch(slot) for slot in range(2)]
     store.ack_early(reservations[0].tag)
     web1.expire_lease()
-    wait_until(lambda: "which is dead" in command(f"explain {jobs[0]}"), "the lease expires")
+    wait_until(lambda: "sent no heartbeat" in command(f"explain {jobs[0]}"), "the lease expires")
     lost, back = (command(f"explain {job}").partition("\nid ")[0] for job in jobs)
-    assert lost.startswith(
-        "work in jobs was running on web1, which is dead. The job was acknowledged"
-    )
-    assert back.endswith("requeues the job\n")
+    assert lost.startswith("work in jobs may still be running on web1, which has sent no heartbeat")
+    assert "The job was acknowledged" in lost
+    assert "requeues the job within about" in back
 
 
 def test_a_missing_job_is_a_one_line_error(command):

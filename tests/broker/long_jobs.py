@@ -213,11 +213,13 @@ class LongJobSimulation(Simulation):
     def _end_grace_period(self, worker: Worker, detached: list[Delivery], grace_ms: int) -> None:
         """Let the started jobs of a missing worker save checkpoints. They are never told to yield."""
         self._detached = detached
-        for delivery in (each for each in detached if self.chance(0.5)):
+        for delivery in (each for each in detached if each.started_at and self.chance(0.5)):
             _, queue = self._prepare_save(delivery)(Competition(TIME_SLICE, self.queues))
             assert not queue, f"{delivery.job} has no slot to give up"
         self._detached = []
-        if len(detached) > 1 and self.chance(0.5):  # The worker shuts down.
+        if (
+            len(detached) > 1 and detached[-1].started_at and self.chance(0.5)
+        ):  # The worker shuts down.
             self._yield_detached(detached.pop())
         super()._end_grace_period(worker, detached, grace_ms)
 
@@ -226,8 +228,8 @@ class LongJobSimulation(Simulation):
         job, reservation = delivery.job, delivery.reservation
         self.log("yield detached", job)
         assert self.send(partial(self._prepare_yield(delivery), reservation.tag))
-        self.seen_weights[job.queue, job.tenant].add(1)
         self._requeue_yielded(job, is_ordered=job.stops_sequence)
+        self.take_key_back(delivery)
         job.stops_sequence = False
 
     # Resumptions

@@ -93,6 +93,11 @@ class Delivery:
     saved_number: int = 0
     #: Whether the job was requeued because its worker had lost the lease.
     was_taken_over: bool = False
+    #: Whether it counts a crash, and is blamed for that, if its worker is recovered.
+    has_crashed: bool = False
+    is_blamed: bool = False
+    #: Whether the job held a unique key until it was detached.
+    had_key: bool = False
 
 
 @dataclass
@@ -117,6 +122,11 @@ class Worker:
     last_job_at: int = 0
     #: They never decrease from one of the simulation's queues to the next.
     ranks: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def has_default_lease(self) -> bool:
+        """One worker in four has an explicit lease, with which its jobs are requeued at once."""
+        return sum(self.id.encode()) % 4 > 0
 
     def get_rank(self, queue: str) -> float:
         return self.ranks.get(queue, math.inf)
@@ -867,6 +877,7 @@ class Simulation:
             is_candidate=worker.is_candidate,
             slots=worker.slots,
             lost_job_grace=LOST_JOB_GRACE_MS / 1000,
+            may_be_silent=worker.has_default_lease,
             presence_channel=f"{worker.id}:1",
             history_size=self.history_size,
             heartbeat_interval=2.5,
@@ -976,26 +987,22 @@ class Simulation:
             max_deliveries=self.max_deliveries if crashed else None,
             stages=None if lease_expires else started,
         )
-        detached = [
-            each for each in deliveries if lease_expires and each.job.state is State.ACKED_EARLY
-        ]
+        detached = [each for each in deliveries if lease_expires and self._must_wait(worker, each)]
         for delivery in reversed(deliveries):
             job, has_started = delivery.job, delivery.reservation.tag in started
             self.model.release(job, started=has_started)
-            job.crashes += crashed and has_started
-            is_blamed = crashed and has_started and (len(started) == 1 or delivery.is_isolated)
+            delivery.has_crashed = crashed and has_started
+            delivery.is_blamed = delivery.has_crashed and (
+                len(started) == 1 or delivery.is_isolated
+            )
             if delivery in detached:
+                delivery.had_key = job in self.model.get_holders().values()
                 job.permits = set()
                 self.model.free_key(job)
                 self.model.stop_sequence(job)
                 job.was_ordered = job.stops_sequence
-            elif job.state is State.ACKED_EARLY or (
-                is_blamed and 0 < self.max_deliveries <= job.crashes
-            ):
-                self._fail(job)
             else:
-                self.model.requeue_front(job)
-                delivery.was_taken_over = lease_expires
+                self._recover(delivery, is_taken_over=lease_expires)
         self.end_cancelled_jobs()
         states = Counter(delivery.job.state for delivery in deliveries)
         assert recovered == (states[State.QUEUED], states[State.FAILED]), "wrong recovery of jobs"
@@ -1016,6 +1023,34 @@ class Simulation:
         )
         self.workers[self.workers.index(worker)] = replacement
 
+    def _must_wait(self, worker: Worker, delivery: Delivery) -> bool:
+        """Return whether a job stays with a worker whose lease has expired, for the grace period."""
+        job = delivery.job
+        has_key = job in self.model.get_holders().values()
+        may_be_running = not (has_key and job.claim and job.claim.mode != "end")
+        return job.state is State.ACKED_EARLY or (
+            worker.has_default_lease and may_be_running and not job.was_ordered
+        )
+
+    def _recover(self, delivery: Delivery, *, is_taken_over: bool) -> None:
+        """Fail or requeue a job of a worker that has stopped or died."""
+        job = delivery.job
+        job.crashes += delivery.has_crashed
+        if job.state is State.ACKED_EARLY or (
+            delivery.is_blamed and 0 < self.max_deliveries <= job.crashes
+        ):
+            self._fail(job)
+        else:
+            self.model.requeue_front(job)
+            self.take_key_back(delivery)
+            delivery.was_taken_over = is_taken_over
+
+    def take_key_back(self, delivery: Delivery) -> None:
+        """Give a detached job that waits again the key that it has held."""
+        job = delivery.job
+        if delivery.had_key and job.claim and not job.cancel_reason:
+            self.model.get_holders().setdefault(job.claim.key, job)
+
     def _be_silent(self, worker: Worker) -> int:
         """Keep the connection of a worker without a lease open for a while. Return the milliseconds of its silence."""
 
@@ -1035,26 +1070,31 @@ class Simulation:
         return silence_ms
 
     def _end_grace_period(self, worker: Worker, detached: list[Delivery], grace_ms: int) -> None:
-        """Let a missing worker record the outcomes of some started jobs in time. The others are kept as failed."""
+        """Let a missing worker settle some jobs in time. The others are requeued, or kept as failed."""
         self.advance_clock(grace_ms - 1)
         assert not self.store.unregister(worker.id, only_if_stale=True), "the grace was cut short"
         late = [each for each in detached if self.random.random() < 0.5]
         for delivery in late:
-            assert self.send(partial(self.store.ack, delivery.reservation.tag, stats_entry=SUCCESS))
-            self.add_to_history(delivery.job)
-            self._count_end(delivery.job)
-            del self.model.jobs[delivery.job.name]
+            job, tag = delivery.job, delivery.reservation.tag
+            self.log("settle detached", job)
+            if delivery.started_at:
+                assert self.send(partial(self.store.ack, tag, stats_entry=SUCCESS))
+                self.add_to_history(job)
+                self._count_end(job)
+                del self.model.jobs[job.name]
+            else:
+                assert self.send(partial(self.store.requeue, tag, RequeueReason.NOT_STARTED))
+                self.model.requeue_front(job)
+                self.take_key_back(delivery)
         self.advance_clock(1)
-        recovered = self.store.unregister(worker.id, only_if_stale=True)
-        lost = [
-            each
-            for each in detached
-            if each not in late and each.job.cancel_reason is not CancelReason.CANCELLED
-        ]
-        assert recovered == (0, len(lost)), "wrong report of lost jobs"
-        for delivery in detached:
-            if delivery not in late:
-                self._fail(delivery.job)
+        limit = self.max_deliveries if any(each.has_crashed for each in detached) else None
+        recovered = self.store.unregister(worker.id, only_if_stale=True, max_deliveries=limit)
+        lost = [each for each in detached if each not in late]
+        for delivery in reversed(lost):
+            self._recover(delivery, is_taken_over=True)
+        self.end_cancelled_jobs()
+        states = Counter(delivery.job.state for delivery in lost)
+        assert recovered == (states[State.QUEUED], states[State.FAILED]), "wrong end of the grace"
 
     # Invariants
 

@@ -1,4 +1,4 @@
-"""An expired lease means that a worker is missing. Its started jobs fail only after a grace period."""
+"""An expired lease means that a worker is missing. Its jobs fail, or start elsewhere, only after a grace period."""
 
 from __future__ import annotations
 
@@ -6,10 +6,17 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import DeliveryTag, ExceptionDetails, QueueOptions, TaskLimit
+from celery_strategies.broker.models import (
+    DeliveryTag,
+    ExceptionDetails,
+    QueueOptions,
+    TaskLimit,
+    WorkerInfo,
+)
 from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, Fleet, Slot
+from tests.broker.test_groups import GROUPS
 from tests.support.clock import Clock
 
 LEASE, GRACE = 10, 300
@@ -165,3 +172,110 @@ def test_a_job_whose_worker_is_missing_again_holds_no_limit(fleet, clock):
         clock.advance(LEASE)
         recover(fleet)
     assert fleet.fetch() == "a2"
+
+
+# Jobs that are not acked, on a worker with the default lease
+
+
+def register_default(fleet: Fleet, options: QueueOptions = FAIR, **info) -> None:
+    own = {"lease": 30, "short_lease": LEASE, "lost_job_grace": GRACE, "may_be_silent": True}
+    fleet.declare(WorkerInfo("away", queues=("jobs",), **own, **info), options)
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+@pytest.mark.parametrize(
+    "options",
+    [
+        QueueOptions(queue_limit=LimitRule(1)),
+        replace(FAIR, tenant_default_limit=LimitRule(1)),
+        FAIR,
+    ],
+    ids=["queue limit", "tenant limit", "task limit"],
+)
+def test_others_go_on_with_the_lease_but_the_job_itself_waits(fleet, clock, options, is_stopping):
+    limit = TaskLimit("crm", LimitRule(1 if options is FAIR else 9))
+    register_default(fleet, options)
+    register_default(fleet, options, stopping=is_stopping)
+    fleet.publish("a*3")
+    assert fleet.slot(worker="away").start(limit) == "a1"
+    clock.advance(30)
+    assert recover(fleet) == (0, 0)
+    other = fleet.slot()
+    assert other.start(limit) == "a2"
+    clock.advance(GRACE - 1)
+    assert recover(fleet) is None
+    clock.advance(1)
+    assert recover(fleet) == (1, 0)
+    assert [other.start(limit), other.start(limit)] == ["a1", "a3"]
+
+
+def test_a_job_whose_worker_returns_runs_once(fleet, clock):
+    register_default(fleet)
+    fleet.publish("a*1")
+    away = fleet.slot(worker="away")
+    away.fetch()
+    clock.advance(30)
+    recover(fleet)
+    register_default(fleet)
+    assert away.fetch() is None
+    assert not fleet.client.exists(KEYS.records)
+
+
+@pytest.mark.parametrize("options", [QueueOptions(single_active=True), GROUPS])
+def test_an_ordered_job_does_not_wait_and_shortens_the_wait_of_no_other(fleet, clock, options):
+    register_default(fleet, options)
+    fleet.publish("a*2")
+    fleet.publish("b*1", "exports")
+    assert [fleet.slot(queue, worker="away").fetch() for queue in ("jobs", "exports")] == [
+        "a1",
+        "b1",
+    ]
+    lease = LEASE if options.single_active else 30
+    clock.advance(lease)
+    assert recover(fleet) == (1, 0)
+    assert fleet.drain("jobs exports") == "a1 a2"
+    clock.advance(30 + GRACE - lease - 1)
+    assert recover(fleet) is None
+    clock.advance(1)
+    assert recover(fleet) == (1, 0)
+
+
+def test_a_debounced_job_that_cannot_have_started_does_not_wait(fleet, clock):
+    register_default(fleet)
+    fleet.debounce("first")
+    fleet.store.promote_scheduled(["jobs"])
+    assert fleet.slot(worker="away").fetch() == "first"
+    fleet.debounce("second")
+    clock.advance(30)
+    assert recover(fleet) == (1, 0)
+    assert fleet.drain() == "second"
+
+
+def test_a_job_that_keeps_killing_its_container_is_found(fleet, clock):
+    """The jobs beside it are requeued as often, and succeed once they are tried one at a time."""
+    fleet.publish("poison*1 mail*3")
+    succeeded = []
+    for _ in range(5):
+        register_default(fleet)
+        slots = [fleet.slot(worker="away") for _ in range(4)]
+        running = {name: slot for slot in slots if (name := slot.fetch())}
+        for name in sorted(running):
+            if not fleet.store.admit_suspect(running[name].held.tag, 2):
+                running.pop(name).requeue()
+        if "poison1" not in running:
+            for slot in running.values():
+                slot.ack()
+            succeeded += running
+            continue
+        for seconds in (30, GRACE):
+            clock.advance(seconds)
+            fleet.store.unregister("away", only_if_stale=True, max_deliveries=2)
+    register_default(fleet)
+    assert fleet.slot(worker="away").fetch() == "poison1"
+    for seconds in (30, GRACE):
+        clock.advance(seconds)
+        fleet.store.unregister("away", only_if_stale=True, max_deliveries=2)
+    assert succeeded == ["mail1", "mail2", "mail3"]
+    assert [job.record.fields["failure"]["reason"] for job in fleet.read_failed()] == [
+        "3 processes died while they ran it"
+    ]

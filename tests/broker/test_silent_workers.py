@@ -1,4 +1,4 @@
-"""A worker whose lease has expired keeps its jobs while Redis still has its subscription."""
+"""A worker whose lease has expired keeps its locks and permits while Redis still has its subscription."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ AWAY = WorkerInfo(
     short_lease=SHORT_LEASE,
     lost_job_grace=GRACE,
     queues=("jobs",),
+    may_be_silent=True,
     presence_channel="away:1",
 )
 PLAIN, SINGLE_ACTIVE = QueueOptions(), QueueOptions(single_active=True)
@@ -68,17 +69,17 @@ def test_a_silent_worker_keeps_its_jobs_for_the_grace_period_and_no_longer(
     assert watch(fleet, clock, LEASE + 2 * GRACE) == {LEASE + GRACE: (1, 1)}
 
 
-def test_a_killed_worker_is_recovered_with_its_lease(fleet, clock, subscription):
+def test_a_closed_connection_does_not_shorten_the_wait_of_a_job(fleet, clock, subscription):
     start_jobs(fleet, late=1, early=1)
     disconnect(fleet, subscription)
-    assert watch(fleet, clock, LEASE + GRACE) == {LEASE: (1, 0), LEASE + GRACE: (0, 1)}
+    assert watch(fleet, clock, LEASE + GRACE) == {LEASE: (0, 0), LEASE + GRACE: (1, 1)}
 
 
 def test_the_grace_period_counts_once_if_the_connection_closes_halfway(fleet, clock, subscription):
     start_jobs(fleet, late=1, early=1)
     assert watch(fleet, clock, LEASE + 100) == {}
     disconnect(fleet, subscription)
-    assert watch(fleet, clock, 2 * GRACE) == {1: (1, 0), GRACE - 100: (0, 1)}
+    assert watch(fleet, clock, 2 * GRACE) == {1: (0, 0), GRACE - 100: (1, 1)}
 
 
 def test_an_earlier_silence_does_not_shorten_the_grace_period(fleet, clock, subscription):
@@ -94,7 +95,8 @@ def test_a_silent_worker_that_others_wait_for_has_a_minute(fleet, clock, subscri
     if waiting == "standby":
         fleet.heartbeat("worker", queues=("jobs",), consumer_priority=-1)
     start_jobs(fleet, late=1, options=SINGLE_ACTIVE if waiting == "queue" else PLAIN)
-    assert watch(fleet, clock, 100) == {60: (1, 0)}
+    expected = {60: (1, 0)} if waiting == "queue" else {60: (0, 0), LEASE + GRACE: (1, 0)}
+    assert watch(fleet, clock, 2 * GRACE) == expected
 
 
 def test_a_worker_without_a_job_is_removed_with_its_lease(fleet, clock, subscription):
@@ -118,14 +120,13 @@ def test_a_silent_worker_keeps_its_copies_of_broadcast_jobs(
 def test_an_earlier_subscription_does_not_speak_for_a_worker(fleet, clock, subscription):
     start_jobs(fleet, late=1)
     fleet.declare(replace(AWAY, presence_channel="away:2"), PLAIN)
-    assert watch(fleet, clock, LEASE + 1) == {LEASE: (1, 0)}
+    assert watch(fleet, clock, LEASE + 1) == {LEASE: (0, 0)}
 
 
 def test_an_operator_can_recover_a_silent_worker(fleet, clock, subscription):
     start_jobs(fleet, late=1, early=1)
     assert watch(fleet, clock, LEASE + 100) == {}
-    assert fleet.store.unregister("away", only_if_stale=True) == (1, 0)
-    assert watch(fleet, clock, GRACE) == {GRACE - 100: (0, 1)}
+    assert fleet.store.unregister("away") == (1, 1)
 
 
 @pytest.mark.parametrize(
@@ -165,8 +166,9 @@ def test_a_silent_worker_is_listed_with_its_deadline(fleet, clock, subscription)
     def read():
         return next(each for each in get_workers(fleet.store, now) if each.id == "away")
 
+    [job] = read().running_jobs
     assert (read().status, read().silent_until) == ("silent", pytest.approx(now + 200, abs=0.01))
-    assert read().get_time_until_failure(now) == pytest.approx(200, abs=0.01)
+    assert read().get_time_until_recovery(job, now) == pytest.approx(200, abs=0.01)
     disconnect(fleet, subscription)
     assert (read().status, read().silent_until) == ("dead", None)
-    assert read().get_time_until_failure(now) == pytest.approx(200, abs=0.01)
+    assert read().get_time_until_recovery(job, now) == pytest.approx(200, abs=0.01)

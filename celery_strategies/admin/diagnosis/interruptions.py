@@ -118,25 +118,26 @@ def _has_live_peer(snapshot: Snapshot, worker: RegisteredWorker) -> bool:
 
 def _describe_fate(dead: list[RegisteredWorker], now: float, *, has_live_peer: bool) -> str:
     """Say what will become of the jobs of dead workers, and by when."""
-
-    def within(seconds: float) -> str:
-        since = "" if has_live_peer else " of the next worker's start"
-        return f"within about {format_duration(seconds, 0)}{since}"
-
-    # One entry for each job.
-    acked = [worker for worker in dead for job in worker.running_jobs if job.is_acked]
-    unacked = [worker for worker in dead for job in worker.running_jobs if not job.is_acked]
-    sentences = []
-    if unacked:
-        # A worker that has just started gives the others one lease before it recovers their jobs.
-        delay = max(worker.lease for worker in unacked)
-        sentences.append(f"{len(unacked):,} will be requeued {within(delay)}")
-    if acked:
-        delay = max(worker.get_time_until_failure(now) for worker in acked)
-        sentences.append(
-            f"{len(acked):,} without acks_late will fail {within(delay)}, unless the worker was only cut off "
-            "and returns. You can retry a job once it has failed"
+    jobs = [(worker, job) for worker in dead for job in worker.running_jobs]
+    # A worker that has just started gives the others one lease before it recovers their jobs.
+    soonest = 0 if has_live_peer else max(worker.lease for worker in dead)
+    since = "" if has_live_peer else " of the next worker's start"
+    sentences: list[str] = []
+    for is_acked, fate in ((False, "will be requeued"), (True, "without acks_late will fail")):
+        counts = Counter(
+            format_duration(seconds, 0)
+            for seconds in sorted(
+                max(soonest, worker.get_time_until_recovery(job, now))
+                for worker, job in jobs
+                if job.is_acked == is_acked
+            )
         )
+        sentences += (
+            f"{count:,} {fate} within about {delay}{since}" for delay, count in counts.items()
+        )
+    sentences.append("If the worker was only cut off and returns by then, its jobs end as usual")
+    if any(job.is_acked for _, job in jobs):
+        sentences.append("You can retry a job once it has failed")
     return ". ".join(sentences)
 
 

@@ -47,6 +47,10 @@ class StoredReservation:
     reference: str = field(repr=False)
     #: The tenant's weight header.
     weight: float = field(repr=False)
+    #: Whether the job is the first of an ordered sequence.
+    is_ordered: bool = field(repr=False)
+    #: Whether the job has lost its locks and permits, because its worker has lost its lease.
+    is_detached: bool = field(repr=False)
 
     @classmethod
     def parse(cls, text: str | bytes) -> StoredReservation:
@@ -61,6 +65,8 @@ class StoredReservation:
             int(record["priority"]),
             record["job"],
             record.get("weight", 1.0),
+            "ordered" in record,
+            "detached" in record,
         )
 
 

@@ -31,7 +31,7 @@ class WorkerInfo:
     is_candidate: bool = True
     #: The duration of the worker's lease, in seconds.
     lease: float = 10
-    #: Seconds after the lease for which the worker's started jobs are not yet reported as lost.
+    #: Seconds after the lease for which the worker's jobs may still be running. See ``_presence.lua``.
     lost_job_grace: float = 0
     #: In seconds. With None, ``_registration.lua`` chooses it.
     heartbeat_interval: float | None = MIN_HEARTBEAT_INTERVAL
@@ -65,7 +65,7 @@ class WorkerInfo:
     time_limit: float | None = None
     #: The name of the Celery app. None for a Kombu consumer.
     app: str | None = None
-    #: Whether the worker is to keep its jobs beyond its lease while Redis has its connection.
+    #: Whether that grace period applies to jobs that are not acked. Otherwise those are requeued with the lease.
     may_be_silent: bool = False
     #: The channel of the sidecar's subscription, if it has had one. See ``_presence.lua``.
     presence_channel: str = ""
@@ -114,7 +114,7 @@ class HeartbeatReply(NamedTuple):
     problems: list[str]
     #: The queues whose options have changed, and for which the worker must call ``unblock_tenants``.
     queues_to_unblock: list[str]
-    #: For each worker that this heartbeat has found silent, by name: the seconds for which it keeps its jobs at most.
+    #: For each worker that this heartbeat has found silent, by name: the seconds for which it may keep its permits.
     silent_workers: Mapping[str, float]
 
 

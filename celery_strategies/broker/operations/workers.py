@@ -36,9 +36,9 @@ class RegisteredWorker(WorkerInfo):
     id: str
     last_heartbeat: float
     is_alive: bool
-    #: For a worker without a lease whose grace period has begun: when its acked jobs fail, as Unix time.
+    #: For a worker without a lease whose grace period has begun: when that ends, as Unix time.
     grace_ends_at: float | None
-    #: For a silent worker: until when it keeps its jobs, as Unix time. See ``_presence.lua``.
+    #: For a silent worker: until when it keeps its locks and permits, as Unix time. See ``_presence.lua``.
     silent_until: float | None
     running_jobs: list[RunningJob]
     task_names: frozenset[str] = field(repr=False)
@@ -54,11 +54,13 @@ class RegisteredWorker(WorkerInfo):
             return "stopping"
         return "alive" if self.ready else "starting"
 
-    def get_time_until_failure(self, now: float) -> float:
-        """Return in how many seconds the acked jobs of a worker without a lease will have failed, if another one runs.
+    def get_time_until_recovery(self, job: RunningJob, now: float) -> float:
+        """Return within how many seconds another worker requeues or fails a job of this one, which has no lease.
 
-        The grace period begins when that worker finds the lease expired, which can take it one lease.
+        It can take the other worker one lease to find this one's expired. ``unregister.lua`` has the rule.
         """
+        if not (job.is_acked or job.is_detached or (self.may_be_silent and not job.is_ordered)):
+            return self.silent_until - now if self.silent_until else self.lease
         if self.grace_ends_at is None:
             return self.lease + self.lost_job_grace
         return max(0, self.grace_ends_at - now)
@@ -76,10 +78,9 @@ def get_workers(store: Store, now: float) -> list[RegisteredWorker]:
         lease_ms = float(fields.get(b"lease_ms") or 1000 * info.lease)
         is_missing = b"missing" in fields
         is_alive = now < lease_expiry and not is_missing
-        silent_until, silent_since = 0, 0
+        silent_until, grace_end = 0, 0
         if now >= lease_expiry and not is_missing:
-            silent_until, silent_since = store.run_script("read_silence", worker_id)
-        grace_ends_at = silent_since / 1000 + info.lost_job_grace if silent_since else None
+            silent_until, grace_end = store.run_script("read_silence", worker_id)
         held = [StoredReservation.parse(fields[slot]) for slot in fields if slot.isdigit()]
         jobs = [
             RunningJob(
@@ -97,7 +98,7 @@ def get_workers(store: Store, now: float) -> list[RegisteredWorker]:
                 id=worker_id,
                 last_heartbeat=lease_expiry - lease_ms / 1000,
                 is_alive=is_alive,
-                grace_ends_at=lease_expiry if is_missing else grace_ends_at,
+                grace_ends_at=lease_expiry if is_missing else grace_end / 1000 or None,
                 silent_until=silent_until / 1000 or None,
                 running_jobs=jobs,
                 task_names=_parse_task_names(fields.get(b"tasks", b"[]")),

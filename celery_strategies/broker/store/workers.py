@@ -91,8 +91,8 @@ class WorkerOperations(BaseStore):
 
         Args:
             worker_id: The worker to remove.
-            only_if_stale: Whether to do nothing unless the worker's lease has expired. Started and acked jobs then stay
-                reserved for the worker's ``lost_job_grace``, after which the worker is stale once more.
+            only_if_stale: Whether to do nothing unless the worker's lease has expired. Jobs that may be running then
+                stay reserved for the worker's grace period, after which the worker is stale once more.
             max_deliveries: For a crashed worker, the number of crashes after which a job fails (0 for
                 unlimited). None for a shutdown, which counts against no job.
             stages: How far each job got; a missing job had not started, or had finished if it is acked. None if
@@ -156,6 +156,11 @@ class WorkerOperations(BaseStore):
                     with suppress(ValueError, KeyError, TypeError):
                         reservations.add(StoredReservation.parse(value))
         return reservations
+
+    def get_remaining_grace(self, worker_id: str) -> float:
+        """Return the seconds until a missing worker is stale once more."""
+        end_ms = self.connection.execute("ZSCORE", self.keys.workers, worker_id)
+        return max(0.0, float(end_ms or 0) / 1000 - self.get_time())
 
     def release_locks(self, worker_id: str, queues: Iterable[str]) -> list[str]:
         """Release a worker's single active consumer locks, and return the queues whose lock it held."""

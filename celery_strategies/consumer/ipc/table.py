@@ -232,13 +232,13 @@ class SlotTable:
         """Return the number of fetches that all slots have ever attempted."""
         return sum(slot.call_number for slot in self.slots)
 
-    def get_unsettled_labels(self) -> list[str]:
+    def get_unsettled_labels(self, worker_id: str) -> dict[DeliveryTag, str]:
         """Return the labels, such as ``proj.add[<task id>]``, of the jobs whose end Redis has not confirmed."""
-        return [
-            slot.label.decode(errors="replace")
+        return {
+            DeliveryTag(worker_id, index, slot.job): slot.label.decode(errors="replace")
             for index, slot in enumerate(self.slots)
             if self.is_unsettled(index)
-        ]
+        }
 
     def is_unsettled(self, slot: int) -> bool:
         """Return whether a slot has begun to start a job, whose end Redis has not confirmed."""

@@ -8,9 +8,11 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 
-from celery_strategies.broker.models import HeartbeatReply, LockState, QueueOptions
+from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.models import DeliveryTag, HeartbeatReply, LockState, QueueOptions
 from celery_strategies.broker.presence import get_presence_channel
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.ipc.shared import ERROR_LOG_INTERVAL, WorkerConfig
@@ -47,7 +49,7 @@ def send_heartbeat(
     )
     # Read first, because the heartbeat lets the slots fetch new jobs.
     previous_lease = table.worker.lease_id
-    jobs = table.get_unsettled_labels()
+    jobs = table.get_unsettled_labels(config.worker_id)
     previous_epoch = table.worker.epoch
     reply = store.heartbeat(
         config.worker_id,
@@ -64,15 +66,24 @@ def send_heartbeat(
             "Redis has lost its data: it was flushed, has restarted empty, has evicted keys, or is another server. "
             "Waiting, scheduled and failed jobs, retries, pauses, overrides and unique keys are gone. "
             "These jobs go on, but cannot be redelivered: %s",
-            ", ".join(jobs) or "none",
+            ", ".join(jobs.values()) or "none",
         )
     elif has_lost_lease:
-        logger.warning(
-            "This worker lost its lease. These jobs may run twice if they have acks_late, or else may have "
-            "been reported as lost if strategies_lost_job_grace has passed: %s",
-            ", ".join(jobs) or "none",
-        )
+        _log_lost_lease(store, config.worker_id, jobs)
     return reply
+
+
+def _log_lost_lease(store: Store, worker_id: str, jobs: Mapping[DeliveryTag, str]) -> None:
+    """Log which of some jobs, given with their labels, other workers have recovered."""
+    kept = set[DeliveryTag]()
+    with suppress(ConnectionLost):
+        kept = {reservation.delivery_tag for reservation in store.get_reservations(worker_id)}
+    logger.warning(
+        "This worker lost its lease. Jobs that go on, although limits no longer count them: %s. "
+        "Jobs that may run twice, or may have been reported as lost: %s",
+        ", ".join(label for tag, label in jobs.items() if tag in kept) or "none",
+        ", ".join(label for tag, label in jobs.items() if tag not in kept) or "none",
+    )
 
 
 class Heartbeat:
@@ -151,7 +162,8 @@ class Heartbeat:
         self._log_problems(reply.problems, now)
         for name, seconds in reply.silent_workers.items():
             logger.warning(
-                "Worker %s is silent, but may just be cut off from Redis. It keeps its jobs for up to %.0f s more",
+                "Worker %s is silent, but may just be cut off from Redis. "
+                "Its jobs keep their locks and permits for up to %.0f s more",
                 name,
                 seconds,
             )

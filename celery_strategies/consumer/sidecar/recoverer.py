@@ -92,11 +92,12 @@ class Recoverer:
             yield
         if batches and (detached := context.store.get_reservations(worker_id)):
             logger.warning(
-                "Worker %s has lost its lease. Jobs requeued: %s; new failed jobs: %s; started jobs that fail "
-                "unless it returns within its strategies_lost_job_grace: %s",
+                "Worker %s has lost its lease. Jobs requeued: %s; new failed jobs: %s; jobs that may still be "
+                "running: %s. Unless it returns within %.0f s, those are requeued, or fail if they were acknowledged",
                 name,
                 *RecoveredJobs.add_up(batches),
                 len(detached),
+                context.store.get_remaining_grace(worker_id),
             )
         elif batches:
             logger.warning(

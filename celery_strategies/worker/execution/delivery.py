@@ -207,8 +207,8 @@ class TaskDelivery(Delivery):
         task = request.task
         task_name = request.type
         slot.table.set_label(slot.index, f"{task_name}[{request.id}]")
-        if not task.acks_late and not self.ack_early():
-            return Lost()
+        if refusal := self.confirm_start(ack=not task.acks_late):
+            return refusal
         state.started_at = time.time()
         self.deadlines.start(self.earlier_run_time)
         slot.table.record_start(slot.index, task_name)

@@ -33,9 +33,8 @@ def test_the_commands_give_the_deadline_that_holds(workers, clock, command, capl
         assert f"{fate} within about 4 min" in explanation
     other.run_for(clock, 239)
     assert "may still be running" in command("explain late")
-    other.run_for(clock, 1)
+    other.run_for(clock, 6)  # Like any recovery, this one waits for a heartbeat or two.
     assert "is waiting" in command("explain late")
-    other.run_for(clock, 5)  # Like any recovery, this one waits for a heartbeat or two.
     assert "WorkerLostError" in command("jobs list --state failed")
     logged = [each.message for each in (*caplog.get_records("setup"), *caplog.records)]
     assert sum(f"Worker {silent.name} is silent" in line for line in logged) == 1
@@ -55,4 +54,6 @@ def test_the_pages_say_so(workers, client):
     assert "on silent workers" in overview
     assert "and 1 silent" in overview
     assert "dead" not in overview + client.read("workers")
-    assert "keeps its jobs for up to 4 min more" in client.read(f"worker?name={silent.name}")
+    assert "keep their locks and permits for up to 4 min more" in client.read(
+        f"worker?name={silent.name}"
+    )

@@ -572,6 +572,28 @@ def test_a_job_whose_permit_was_deleted_starts_over_after_another(locked, make_w
     assert "".join(locked.order) == "abbbaaa"
 
 
+@pytest.mark.parametrize(("rivals", "expected"), [("", "aaa"), ("b", "abbbaaa")])
+def test_the_job_of_a_missing_worker_resumes_unless_another_has_had_its_lock(
+    locked, clock, make_worker, rivals, expected
+):
+    killed = make_worker(strategies_lease=None)
+    locked.delay("a")
+    killed.step()
+    clock.advance(20)
+    killed.finish()
+    killed.die()
+    for name in rivals:
+        locked.delay(name)
+    other = make_worker()
+    other.run_for(clock, 40, 2)
+    run_out(other)
+    assert "".join(locked.order) == "a" + 3 * rivals
+    other.run_for(clock, 300, 2)
+    run_out(other)
+    assert "".join(locked.order) == expected
+    killed._jobs.clear()
+
+
 @pytest.mark.parametrize("how", ["retry", "requeue", "failure"])
 @pytest.mark.parametrize(
     ("rule", "expected"), [({"to": 1}, "012"), ({"to": 2}, "12"), ({"rate": "99/s"}, "12")]

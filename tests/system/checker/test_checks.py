@@ -206,12 +206,31 @@ def test_a_silent_worker_keeps_its_running_job_for_the_grace_period(grace, is_ru
     expect(history, "G2 silence", unless=grace == 2 or not is_running)
 
 
-@pytest.mark.parametrize(("part", "bar"), [("container", 5), ("machine", 11)])
+@pytest.mark.parametrize(
+    ("part", "queue", "bar"),
+    [("container", "ledger", 5), ("container", "jobs", 12), ("machine", "ledger", 12)],
+)
 @pytest.mark.parametrize("excess", [-0.1, 0.1])
-def test_only_a_worker_whose_sockets_stay_open_may_be_recovered_later(part, bar, excess):
-    history = Builder(seed=1, lost_job_grace=6, measure_recovery=True)
-    history.publish("a").run("a", 0).kill(1, part).run("a", 1 + bar + excess, 19, "w2")
+def test_only_an_ordered_job_returns_with_the_lease_of_a_container(part, queue, bar, excess):
+    history = Builder(seed=1, lost_job_grace=6, single_active=True, measure_recovery=True)
+    history.publish("a", queue=queue).run("a", 0).kill(1, part).run("a", 1 + bar + excess, 19, "w2")
     expect(history, "G2 recovery", unless=excess < 0)
+
+
+@pytest.mark.parametrize(
+    ("seed", "part", "queue", "start", "is_allowed"),
+    [
+        (1, "container", "jobs", 5, False),
+        (1, "container", "jobs", 10, True),
+        (1, "container", "ledger", 5, True),
+        (1, "main", "jobs", 2, True),
+        (2, "container", "jobs", 5, True),  # An even seed has an explicit lease.
+    ],
+)
+def test_a_job_that_may_be_running_waits_for_the_grace_period(seed, part, queue, start, is_allowed):
+    history = Builder(seed=seed, lost_job_grace=6, single_active=True)
+    history.publish("a", queue=queue).run("a", 0).kill(1, part).run("a", start, 19, "w2")
+    expect(history, "G2 grace", unless=is_allowed)
 
 
 @pytest.mark.parametrize(("ends_at", "is_excused"), [(9.2, True), (12, False)])

@@ -1,4 +1,4 @@
-"""A worker that is cut off from Redis keeps its job and its permit. One that is killed loses them with its lease."""
+"""A worker that is cut off from Redis keeps its job. If its sockets close, it loses only its permit with its lease."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ def route(request, app, start_redis, tmp_path):
 def start_pair(app, route, start_worker, log):
     """Let a worker behind the proxy run the first step of a chain. Return it, and another worker."""
 
-    def start(pool: str = "prefork"):
+    def start(pool: str = "prefork", **options):
         _, settings, server = route
-        start_one = partial(start_worker, project=PROJECT, strategies_lease=None)
+        start_one = partial(start_worker, project=PROJECT, strategies_lease=None, **options)
         first = start_one(pool=pool, **settings)
         (app.signature("hold", ["a"]) | app.tasks["work"].si("next")).delay()
         log.wait(1)
@@ -81,11 +81,32 @@ def test_a_worker_that_is_cut_off_keeps_its_job_and_its_permit(
     assert "lost its lease" not in first.log() + second.log()
 
 
+@pytest.mark.parametrize(("pool", "route"), SCENES, indirect=["route"])
+def test_a_worker_whose_sockets_close_keeps_its_job_but_not_its_permit(
+    app, route, start_pair, log, command, tmp_path, pool
+):
+    proxy, _, _ = route
+    first, second = start_pair(pool)
+    app.signature("hold", ["b"]).delay()
+    proxy.set_mode("cut")
+    assert log.wait(2) == ["a", "b"]
+    second.wait_for_line("jobs that may still be running: 1. Unless it returns within")
+    assert "1 will be requeued within about 5 min" in " ".join(command("status").split())
+    proxy.set_mode("healthy")
+    first.wait_for_line("Jobs that go on, although limits no longer count them: hold[")
+    (tmp_path / "go").touch()
+    assert sorted(log.wait(5)) == ["a", "a done", "b", "b done", "next"]
+    wait_until(lambda: "No job matches" in command("jobs list"), "all jobs are acked")
+    assert len(log.read()) == 5
+
+
 @pytest.mark.parametrize("route", ["single", "sentinel", "cluster"], indirect=True)
-def test_a_worker_that_is_killed_loses_its_job_with_its_lease(start_pair, log):
-    first, second = start_pair()
+def test_the_job_of_a_killed_worker_runs_again_after_the_grace_period(start_pair, log):
+    first, second = start_pair(strategies_lost_job_grace=3)
     first.crash()
     assert log.wait(2) == ["a", "a"]
+    second.wait_for_line("has died. Jobs requeued: 1")
+    assert "has lost its lease. Jobs requeued: 0" in second.log()
     assert "is silent" not in second.log()
 
 
@@ -108,7 +129,8 @@ def test_a_worker_that_stops_in_an_outage_outlasts_its_lease_to_confirm_its_job(
 
 
 @pytest.mark.parametrize("route", ["single"], indirect=True)
-def test_a_suspended_worker_loses_its_job_with_its_lease(start_pair, log):
+def test_a_suspended_worker_loses_its_permit_with_its_lease(app, start_pair, log):
     first, _ = start_pair()
+    app.signature("hold", ["b"]).delay()
     first.process.send_signal(signal.SIGSTOP)
-    assert log.wait(2) == ["a", "a"]
+    assert log.wait(2) == ["a", "b"]

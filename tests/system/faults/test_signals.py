@@ -129,7 +129,7 @@ def test_an_exiting_child_acks_its_last_job_before_it_waits_for_threads(
     redis.client.set("gate", 1)
     wait_until(lambda: not redis.client.exists("strategies:records"), "the job is acknowledged")
     assert get_child_pids(worker) == children
-    assert not worker.open_table().get_unsettled_labels()
+    assert not worker.open_table().get_unsettled_labels("worker")
     assert worker.open_table().worker.stopping == (cause == "shutdown")
 
 

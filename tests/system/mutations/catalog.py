@@ -43,7 +43,29 @@ MUTATIONS = {
         lambda config: config.has_default_lease and config.lost_job_grace == 12,
     ),
     "grace-counts-twice": Mutation(
-        "broker/lua/workers/unregister.lua", "presence.get_silent_since(worker_id) or "
+        "broker/lua/workers/_presence.lua", "presence.get_silent_since(worker_id) or "
+    ),
+    "closed-socket-counts-as-a-death": Mutation(
+        "broker/lua/workers/unregister.lua", "info.may_be_silent and not", "false and not"
+    ),
+    "closed-socket-counts-as-a-death-for-a-real-sidecar": Mutation(
+        "broker/lua/workers/unregister.lua",
+        "info.may_be_silent and not",
+        "false and not",
+        lambda config: (
+            config.has_default_lease
+            and config.acks != "early"
+            and "kill_container" in config.faults
+        ),
+    ),
+    "ordered-job-holds-up-its-sequence": Mutation(
+        "broker/lua/workers/unregister.lua", "not reservation.ordered and "
+    ),
+    "detached-poison-job-is-never-blamed": Mutation(
+        "broker/lua/delivery/_settlement.lua", "isolated = reservation.isolated,"
+    ),
+    "requeued-job-lacks-its-key": Mutation(
+        "contrib/deduplication/lua/_unique.lua", "if reservation.freed_key then", "if false then"
     ),
     "lock-owner-beats-slowly": Mutation(
         "broker/lua/workers/_registration.lua", "if #single_active > 0 then", "if false then"
@@ -248,8 +270,8 @@ MUTATIONS = {
     ),
     "slot-skips-early-ack": Mutation(
         "worker/execution/delivery.py",
-        "if not task.acks_late and not self.ack_early():",
-        "if False:",
+        "ack=not task.acks_late",
+        "ack=False",
         lambda config: config.acks == "early" and "kill_container" in config.faults,
     ),
     "slot-lets-retry-be-overtaken": Mutation(

@@ -65,10 +65,13 @@ function settlement.release(reservation, started)
   end
 end
 
--- Release everything that a started job holds, but keep the reservation and the record. The job then holds up no
--- other, and its slot can still record the outcome. Only a sequence that stops at a failure waits for that outcome.
+-- Release everything that a job holds, but keep the reservation and the record. The job then holds up no other, and its
+-- slot can still record the outcome. Only a sequence that stops at a failure waits for that outcome.
 function settlement.detach(reservation)
-  hooks.notify('on_ended', reservation, true)
+  hooks.notify('on_detached', reservation)
+  if reservation.has_checkpoint then
+    require('permits').note_last_holder(reservation)
+  end
   release_holds(reservation, true)
   local is_awaited = subqueues.stops_at_failure(reservation) or nil
   if is_awaited then
@@ -80,8 +83,13 @@ function settlement.detach(reservation)
     queue = reservation.queue,
     priority = reservation.priority,
     subqueue = reservation.subqueue,
+    weight = reservation.weight,
     unique = reservation.unique,
+    freed_key = reservation.freed_key,
     checkpoint = reservation.checkpoint,
+    suspect = reservation.suspect,
+    isolated = reservation.isolated,
+    has_successor = reservation.has_successor,
     cancelled = reservation.cancelled,
     ordered = is_awaited,
     detached = true,

@@ -4,6 +4,7 @@
 -- An event is a function of the feature's module. Its first argument is the job's record, or its reservation:
 --   on_reserved(job, reservation)    a fetch is about to store the reservation
 --   on_released(reservation)         the reservation ends. The job waits again, unless it has ended.
+--   on_detached(reservation)         the job must hold up no other, although it may still run, or wait again
 --   on_ended(reservation, is_kept)   the job will not wait again. If it `is_kept`, an operator may retry it.
 --   on_yielded(reservation)          the job has stopped halfway, and waits to go on
 --   on_restarting(job)               the job has started, and waits to start over
@@ -18,6 +19,11 @@ function hooks.notify(event, subject, ...)
   if subject.unique then
     require('unique')[event](subject, ...)
   end
+end
+
+-- Return whether a reserved job is known not to have started.
+function hooks.is_before_start(reservation)
+  return reservation.unique and require('unique').is_before_start(reservation)
 end
 
 -- Return whether a decoded message has a claim.

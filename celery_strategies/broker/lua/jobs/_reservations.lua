@@ -8,6 +8,7 @@
 --   limit_expiry   for limits with a duration: the time (ms) at which the job stops counting
 --   costs          for limits with a cost: the units that the start has used up
 --   unique         the job's claim to a unique key; see _unique.lua
+--   freed_key      once it is detached: the fields of the unique key that it held
 --   share_by_time  true if the tenant is charged for the job's run time
 --   share_by_jobs  true if the queue has tenants, and charges the same for every job
 --   is_timed, is_borrowed   see _least_busy.lua
@@ -17,7 +18,7 @@
 --   out_of_turn    true if the job started out of turn; see fair_share.take_turn()
 --   stride, weight the virtual time that the fetch charged the tenant, and the tenant's weight header
 --   ordered        true if the job is the first of an ordered sequence
---   detached       true if the job had started when its worker lost the lease; see unregister.lua
+--   detached       true if the job may have been running when its worker lost the lease; see unregister.lua
 --   has_tenants    once it is detached, and so has lost both fields share_by_*: true if it had either
 --   checkpoint     the number of the last call that has saved a checkpoint
 --   has_checkpoint true if the job would resume, and not start over; see _permits.lua

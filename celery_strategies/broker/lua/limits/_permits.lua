@@ -58,11 +58,23 @@ function permits.has_shared(reservation)
   end
 end
 
+local function set_last_holder(limit_id, ref)
+  return call('SET', keys.last_holder(limit_id), ref, 'PX', clock.DAY_MS)
+end
+
+-- Let a reserved job, which is about to lose its permits, resume later unless another job has had one of its locks.
+function permits.note_last_holder(reservation)
+  for _, limit_id in ipairs(reservation.limits or {}) do
+    if ids.parse_limit(limit_id) == 'task' and limits.get_state(limit_id).concurrency then
+      set_last_holder(limit_id, reservation.job)
+    end
+  end
+end
+
 -- Free one permit. Returns false if the job has lost it: to review(), or because keys were deleted from outside.
 local function free(limit_id, tenant, owner, entry)
   limits.mark_changed(limit_id)
-  return running.remove(limit_id, tenant, owner)
-    and call('SET', keys.last_holder(limit_id), entry.job, 'PX', clock.DAY_MS)
+  return running.remove(limit_id, tenant, owner) and set_last_holder(limit_id, entry.job)
 end
 
 -- Return the entry of a job that waits with permits, or nil.

@@ -1,15 +1,16 @@
--- Tell a worker that may just be cut off from one that was killed.
+-- Decide for how long the others wait for a worker whose lease has expired.
+--
+-- Its jobs may still be running, so they wait for the whole *grace period*, whatever its sockets do. The sockets only
+-- decide when other jobs may go on, with the locks and permits of the worker's.
 --
 -- The kernel closes the sockets of a killed process, but nobody closes those of a worker that is cut off, or whose
 -- machine has died. So each sidecar holds a Pub/Sub subscription: see consumer/sidecar/presence.py. A worker whose
 -- lease has expired is *silent* while it holds jobs and Redis still has that subscription. Nobody recovers a silent
--- worker, so it keeps its jobs, and with them its locks and permits, until a deadline.
+-- worker, so it keeps its locks and permits, until a deadline.
 --
 -- Fields of the worker's hash:
 --   registration  has `presence`, with the subscription's `channel`, and `patience_ms` from the lease to the deadline
 --   silent_since  when another worker has found it silent (ms). One from before the end of its lease is out of date.
---
--- A worker that is cut off in the second or so before its sidecar has started has no subscription, and is never silent.
 local queues = require('queues')
 
 local presence = {}
@@ -61,6 +62,17 @@ function presence.get_silent_since(worker_id)
   local since = tonumber(call('HGET', keys.worker(worker_id), 'silent_since'))
   local lease_expiry = tonumber(call('ZSCORE', keys.workers, worker_id))
   return since and lease_expiry and lease_expiry <= since and since <= clock.now_ms and since or nil
+end
+
+-- Return when the grace period of a worker without a lease ends (ms). It begins when another worker finds the lease
+-- expired, because Redis itself may have been away until then. A short lease does not make it begin sooner.
+function presence.get_grace_end(worker_id, info)
+  local lease_expiry = tonumber(call('ZSCORE', keys.workers, worker_id)) or 0
+  local last_heartbeat = lease_expiry - (tonumber(call('HGET', keys.worker(worker_id), 'lease_ms')) or 0)
+  local usual_expiry = math.min(last_heartbeat, clock.now_ms) + math.floor(1000 * (info.lease or 0))
+  local found_at = presence.get_silent_since(worker_id) or clock.now_ms
+  local start = info.may_be_silent and math.max(found_at, usual_expiry) or found_at
+  return start + math.floor(1000 * (info.lost_job_grace or 0))
 end
 
 -- Record that a worker is silent. Returns true for the first call since its last heartbeat.

@@ -1,9 +1,9 @@
 -- Settle a batch of a stopped or dead worker's jobs. With the last batch, remove the worker and its broadcast queue.
 --
--- A stale worker may only be cut off from Redis. Its jobs that were acked early cannot run elsewhere, so nothing is
--- gained by failing them at once. They are detached, and the worker stays listed as missing for its `lost_job_grace`.
--- If it returns, its slots settle those jobs as usual. Otherwise it becomes stale again, and they are kept as failed.
--- The time for which the worker was silent counts toward that grace period: see _presence.lua.
+-- A stale worker may only be cut off from Redis, with its jobs still running. So those are detached: they hold up no
+-- other job, but neither fail nor start elsewhere. The worker stays listed as missing until its grace period ends: see
+-- _presence.lua. If it returns, its slots settle the jobs as usual. Otherwise it becomes stale again, and they are
+-- requeued or kept as failed.
 -- ARGV: prefix, worker id, only if stale (0 or 1), then optionally (see Store.unregister): max deliveries, stages
 --   (JSON), delivery tags (JSON array; by default, the call reads all reservations and takes the newest)
 -- Returns: {jobs requeued, failed jobs, 1 if all given tags are settled}, or nil if the worker is unknown, or must be
@@ -12,6 +12,7 @@
 local backlog = require('backlog')
 local budget = require('budget')
 local failed_jobs = require('failed_jobs')
+local hooks = require('hooks')
 local limits = require('limits')
 local presence = require('presence')
 local queues = require('queues')
@@ -39,8 +40,7 @@ local info = workers.get_info(worker_id)
 -- A worker that is killed during its shutdown counts against no job: a long job may outlast many deploys.
 local crashed = max_deliveries and not info.stopping
 
-local grace_start = presence.get_silent_since(worker_id) or clock.now_ms
-local grace_end = grace_start + math.floor(1000 * (info.lost_job_grace or 0))
+local grace_end = presence.get_grace_end(worker_id, info)
 local may_return = only_if_stale and grace_end > clock.now_ms and call('HEXISTS', worker_key, 'missing') == 0
 
 -- Return how far a reserved job got, as a JobStage. Without a known stage, it may have started.
@@ -86,6 +86,15 @@ local function get_failure_reason(reservation, job)
     local is_sole_suspect = ran_alone or reservation.isolated
     return is_sole_suspect and failed_jobs.get_poison_reason(job, max_deliveries) or nil
   end
+end
+
+-- Return whether a job waits for the end of the grace period. One that was acked cannot run elsewhere anyway. An ordered
+-- one that can does not wait, because its sequence would stand still.
+local function must_wait(reservation)
+  if reservations.is_acked(reservation.tag) then
+    return true
+  end
+  return info.may_be_silent and not reservation.ordered and not hooks.is_before_start(reservation)
 end
 
 -- Delete a batch of the worker's broadcast queue. Only a call that finds no jobs deletes the queue's other keys and
@@ -166,7 +175,8 @@ while settled < math.min(#held, constants.UNREGISTER_BATCH_SIZE) and budget.has_
   local reservation = held[settled]
   local stage = get_stage(reservation)
   local job = stage ~= models.JobStage.FINISHED and reservations.get_job(reservation)
-  if may_return and job and reservations.is_acked(reservation.tag) then
+  if may_return and job and must_wait(reservation) then
+    reservation.isolated = reservation.isolated or ran_alone or nil
     settlement.detach(reservation)
     detached = detached + 1
   else

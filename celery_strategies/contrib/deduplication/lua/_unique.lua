@@ -187,8 +187,34 @@ function unique.clear_delay(job)
   end
 end
 
+-- Return whether a reserved job still holds a key that start_unique.lua would have freed.
+function unique.is_before_start(reservation)
+  return select(3, unique.parse(reservation.unique)) ~= 'end' and unique.find(reservation.unique) ~= nil
+end
+
+-- Free the key of a job whose worker is missing, and keep its fields in the reservation.
+function unique.on_detached(reservation)
+  local key, hash = unique.find(reservation.unique)
+  if key then
+    reservation.freed_key = call('HGETALL', hash)
+    unique.delete(key)
+  end
+end
+
+-- Let a detached job that waits again take its key back, if that is free.
+local function take_back(reservation)
+  local hash = keys.unique((unique.parse(reservation.unique)))
+  local job = jobs.get(reservation.job)
+  if job and jobs.is_waiting(job) and not job.cancelled and call('EXISTS', hash) == 0 then
+    call('HSET', hash, unpack(reservation.freed_key))
+  end
+end
+
 -- Note that a reservation is about to end, and that its job waits again unless unique.on_ended() has been called.
 function unique.on_released(reservation)
+  if reservation.freed_key then
+    take_back(reservation)
+  end
   local key = unique.find(reservation.unique)
   local job = key and jobs.get(reservation.job)
   if job then

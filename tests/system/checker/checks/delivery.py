@@ -347,6 +347,26 @@ def check_silent_workers(history: History) -> Iterator[Violation]:
                     yield Violation("G2 silence", message, (worker, event.worker, *lost))
 
 
+def check_grace_period(history: History) -> Iterator[Violation]:
+    """Whatever a worker's sockets do, its unordered jobs start nowhere else before the grace period has ended."""
+    for run in history.runs if history.config.has_default_lease else ():
+        job, worker = run.job, run.worker
+        is_seen = any(loss.part in ("child", "main") for loss in run.losses)
+        may_repeat = run.has_yielded or job.operation or history.select("backoff", job.id)
+        if not run.losses or is_seen or may_repeat or history.get_exclusion_key(job):
+            continue
+        wait = history.workers[worker].lease + history.config.lost_job_grace
+        # The last heartbeat was no earlier than before the first of these.
+        troubles = [*history.outages[worker], *history.own_stalls[worker]]
+        troubles += [loss.span for loss in run.losses]
+        since = min(span.start for span in troubles if span.end >= run.start - wait)
+        for other in history.runs_by_job[job.id]:
+            is_copy = other.attempt == run.attempt and not history.may_be_duplicate(other)
+            if is_copy and run.start < other.start < since - 2 * HEARTBEAT + wait:
+                message = f"{job.id} started again after {other.start - since:.1f} s"
+                yield Violation("G2 grace", message, (job.id, worker))
+
+
 def check_supervision(history: History) -> Iterator[Violation]:
     """A time limit, or a terminate command that the worker has received, ends a job even without Redis."""
     for run in history.runs:

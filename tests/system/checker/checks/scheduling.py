@@ -234,12 +234,15 @@ def check_pauses(history: History) -> Iterator[Violation]:
             yield Violation("pause", f"{run.job.id} started during a pause", (run.job.id,))
 
 
-def get_recovery_bar(history: History, loss: Loss) -> float:
+def get_recovery_bar(history: History, loss: Loss, *, is_ordered: bool = False) -> float:
     """Return the seconds within which a killed job must run again."""
     if loss.part in ("child", "main"):
         return 1
-    is_silent = loss.part == "machine" and history.config.has_default_lease
-    return history.workers[loss.worker].lease + is_silent * history.config.lost_job_grace + 2
+    lease = history.workers[loss.worker].lease
+    if history.config.has_default_lease and (loss.part == "machine" or not is_ordered):
+        # The end of the lease and that of the grace period each wait for a heartbeat.
+        return lease + history.config.lost_job_grace + 3
+    return lease + 2
 
 
 def find_disruptions(history: History) -> list[Span]:
@@ -431,7 +434,8 @@ def check_recovery(history: History) -> Iterator[Violation]:
     """With idle slots and no other fault, a killed job runs again within its bar."""
     for loss, rerun in find_recoveries(history) if history.config.measure_recovery else ():
         seconds = measure(loss.span.end, rerun.start, history.stalls)
-        if seconds > get_recovery_bar(history, loss):
+        is_ordered = history.get_exclusion_key(rerun.job) is not None
+        if seconds > get_recovery_bar(history, loss, is_ordered=is_ordered):
             yield Violation(
                 "G2 recovery", f"{rerun.job.id} ran again after {seconds:.1f} s", (rerun.job.id,)
             )
