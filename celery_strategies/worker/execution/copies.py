@@ -7,6 +7,9 @@ writes its own only if there may be another copy. So a job that runs once costs 
 A mark is written after the deed, so a crash repeats a step rather than loses it. No copy is silenced in advance,
 because the other may expire, fail or raise ``Ignore``. For the same reason, a retry marks nothing, but becomes a copy.
 
+Many tasks return None at once if their own lock is taken. So the steps that such a copy has published are published
+again for a copy that returns a value. Values are not compared, because two timestamps would always differ.
+
 If a second copy's process dies, or meets a hard time limit, both the errbacks and the callbacks may be called. If such
 a job was also revoked, it ends as revoked, and is not kept as failed.
 """
@@ -32,6 +35,7 @@ from celery_strategies.broker.constants import (
 from celery_strategies.broker.models import RunStatus
 from celery_strategies.consumer.delivery import Delivery
 from celery_strategies.consumer.slot import Slot
+from celery_strategies.publishing.hidden_arguments import find_signatures
 from celery_strategies.worker.execution.states import TraceResult
 
 logger = get_logger(__name__)
@@ -77,11 +81,19 @@ class Copies:
         """Return the message properties that make the job's retry one of its copies, if it may have any."""
         return {COPY_PROPERTY: f"{self.id}:{self._round}"} if self._may_exist else {}
 
-    def prepare_success(self, request: Any) -> None:
-        """Take from the tracer's *request* the steps that another copy has sent, and a chord that has its result."""
-        parts = [name for name in (*STEPS, "chord") if getattr(request, name)]
-        self._leave_out(request, filter(self._is_marked, parts))
-        self._planned = {*map(self._get_mark, (*parts, "outcome"))}
+    def prepare_success(self, request: Any, has_value: bool) -> None:
+        """Take from the tracer's *request* the steps that another copy has sent, and a chord that has its result.
+
+        *has_value* says whether this copy has returned something other than None.
+        """
+        marks = {}
+        for name in (name for name in (*STEPS, "chord") if getattr(request, name)):
+            is_final = has_value or not _may_repeat(request, name)
+            marks[name] = self._get_mark(name) if is_final else f"{name} after None"
+        self._leave_out(
+            request, [name for name in marks if self._is_marked(name) or marks[name] in self._found]
+        )
+        self._planned = {*marks.values(), self._get_mark("outcome")}
 
     def prepare_failure(self, request: Any) -> None:
         """Keep the tracer's *request* from failing a workflow in which another copy has already succeeded or failed."""
@@ -140,6 +152,15 @@ class Copies:
                 request.id,
                 " and ".join(cleared),
             )
+
+
+def _may_repeat(request: Any, name: str) -> bool:
+    """Return whether some steps lead into no chord. Celery 5.6 would count a repeated member twice."""
+    signatures = find_signatures(getattr(request, name))
+    return not request.chord and not any(
+        each.get("subtask_type") == "chord" or (each.get("options") or {}).get("chord")
+        for each in signatures
+    )
 
 
 def _identify_message(delivery: Delivery) -> str:

@@ -244,8 +244,8 @@ class TaskDelivery(Delivery):
         self.hooks.on_call(args, kwargs)
         self.progress = Progress.IN_FUNCTION
 
-    def on_return(self, error: BaseException | None) -> None:
-        """Handle the end of the task's function.
+    def on_return(self, error: BaseException | None, *, has_value: bool = False) -> None:
+        """Handle the end of the task's function, which *has_value* if it has returned anything but None.
 
         Raises:
             Ignore: The job is cancelled and has not succeeded. The tracer then stores nothing, and calls no errback.
@@ -256,7 +256,7 @@ class TaskDelivery(Delivery):
         end_run(will_retry=self.end.has_retried or isinstance(error, Retry))
         try:
             self.hooks.on_return(error)
-            self._apply_cancel(error)
+            self._apply_cancel(error, has_value)
         finally:
             if self.cancel_state is CancelState.JOB_CANCELLED:
                 call_after_return(self.request.task, self.request.task.request)
@@ -311,10 +311,10 @@ class TaskDelivery(Delivery):
         if self.copies.is_replaced(self.request.task.request):
             raise Ignore("another copy of the job has continued its workflow")
 
-    def _apply_cancel(self, error: BaseException | None) -> None:
+    def _apply_cancel(self, error: BaseException | None, has_value: bool) -> None:
         """Keep a cancelled job, whose function has just ended, from failing and from starting its next steps."""
         if error is None and self.cancel_state is not CancelState.JOB_CANCELLED:
-            self._stop_workflow_if_cancelled()
+            self._stop_workflow_if_cancelled(has_value)
             return
         is_exit = is_raised_by_pool(error)
         if is_exit and not self.is_terminated:
@@ -338,7 +338,7 @@ class TaskDelivery(Delivery):
         """Return the tracer's own request, or None. Celery's ``Task.__call__`` may have pushed another."""
         return next(iter(self.request.task.request_stack.stack), None)
 
-    def _stop_workflow_if_cancelled(self) -> None:
+    def _stop_workflow_if_cancelled(self, has_value: bool) -> None:
         """Keep a job that has succeeded from starting its next steps if it is cancelled, or they have started."""
         request = self._get_traced_request()
         if request is None or not (request.chain or request.callbacks or request.chord):
@@ -347,7 +347,7 @@ class TaskDelivery(Delivery):
             self.cancel_state = CancelState.NEXT_STEPS_CANCELLED
             self.end.detached_workflow = detach_workflow(request)
         else:
-            self.copies.prepare_success(request)
+            self.copies.prepare_success(request, has_value)
             steps = find_steps(request.chain, request.callbacks, request.chord)
             self.end.step_ids = {options["task_id"] for options in steps}
 

@@ -74,7 +74,7 @@ def _observe_function(function: Callable[..., object], task_class: type) -> Call
             job.on_return(error)
             _hide_frame(error)
             raise
-        job.on_return(None)
+        job.on_return(None, has_value=result is not None)
         return result
 
     return call

@@ -442,7 +442,10 @@ TURN_MUTATIONS = {
 #: Each of these needs two copies of a job that both run, which no model has. The tests of the copies must notice.
 COPY_MUTATIONS = {
     "second-copy-repeats-the-next-step": Mutation(
-        "worker/execution/delivery.py", "self.copies.prepare_success(request)", "pass"
+        "worker/execution/delivery.py", "self.copies.prepare_success(request, has_value)", "pass"
+    ),
+    "none-silences-the-real-result": Mutation(
+        "worker/execution/copies.py", "has_value or not _may_repeat(request, name)", "True"
     ),
     "reused-id-loses-its-next-step": Mutation(
         "worker/execution/copies.py", "task_id, delivery.published_tag", "task_id"

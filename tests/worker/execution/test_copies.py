@@ -6,7 +6,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from celery import chord, signals
+from celery import chord, group, signals
 from celery.exceptions import Ignore, Reject
 
 from celery_strategies import Client
@@ -20,7 +20,7 @@ class Scene:
     """Two workers, and a task whose runs each wait for the test to say how they end."""
 
     def __init__(self, app, make_worker, log):
-        self.app, self.log, self._ending = app, log, None
+        self.app, self.log, self._ending = app, log, "succeed"
 
         @app.task(name="charge", shared=False, bind=True, acks_late=True, ignore_result=False)
         def charge(task):
@@ -38,6 +38,8 @@ class Scene:
                     return task.replace(self.step("replacement"))
                 case "stop the chain":
                     task.request.chain = None
+                case "None":
+                    return None
             return self._ending
 
         self.job = charge.si()
@@ -115,6 +117,9 @@ def counts(app, monkeypatch):
         ("replace, succeed", "callback next replacement"),
         ("succeed, replace", "callback next"),
         ("fail, replace", "callback errback next replacement"),
+        ("None, None", "callback next"),
+        ("succeed, None", "callback next"),
+        ("replace, None", "callback next replacement"),
     ],
 )
 def test_what_follows_two_copies_happens_once(scene, workflow, order, endings, expected):
@@ -122,6 +127,40 @@ def test_what_follows_two_copies_happens_once(scene, workflow, order, endings, e
     for worker, ending in zip(order, endings.split(", "), strict=True):
         scene.end(worker, ending)
     assert scene.read() == expected.split()
+
+
+@pytest.mark.parametrize("ending", ["succeed", "replace"])
+def test_a_copy_that_has_returned_none_does_not_silence_the_result(scene, workflow, order, ending):
+    scene.start_twice(workflow)
+    scene.end(order[0], "None")
+    scene.end(order[1], ending)
+    replacement = ["replacement"] * (ending == "replace")
+    assert scene.read() == ["callback", "callback", "next", "next", *replacement]
+
+
+def test_a_third_copy_does_not_repeat_the_step_of_the_result(scene, workflow):
+    scene.start_twice(workflow)
+    scene.lose_lease(scene.second)
+    scene.end(scene.second, "None")
+    scene.end(scene.first)
+    [third] = [worker for worker in (scene.first, scene.second) if worker.busy_slots]
+    scene.end(third)
+    assert scene.read() == ["callback", "callback", "next", "next"]
+
+
+@pytest.mark.parametrize("shape", ["a member's first step", "before a chord", "before a group"])
+def test_a_step_that_leads_into_a_chord_is_never_repeated(app, scene, order, counts, shape):
+    member, other, body = map(scene.step, ("member", "other", "body"))
+    scene.start_twice(
+        {
+            "a member's first step": lambda: chord([scene.job | member, other], body, app=app),
+            "before a chord": lambda: scene.job | chord([member, other], body, app=app),
+            "before a group": lambda: scene.job | group(member, other) | body,
+        }[shape]()
+    )
+    scene.end(order[0], "None")
+    scene.end(order[1])
+    assert (scene.read(), len(counts)) == (["body", "member", "other"], 2)
 
 
 @pytest.mark.parametrize("endings", ["succeed succeed", "succeed ignore", "ignore succeed"])
@@ -217,6 +256,7 @@ def test_a_copy_that_cannot_publish_leaves_the_step_to_the_other(app, scene, ord
     ("endings", "state"),
     [
         ("succeed differ", "SUCCESS"),
+        ("None succeed", "SUCCESS"),
         ("ignore succeed", "SUCCESS"),
         ("succeed fail", "SUCCESS"),
         ("fail succeed", "FAILURE"),
