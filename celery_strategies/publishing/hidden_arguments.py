@@ -7,18 +7,13 @@ texts also go into a header, which every retry keeps, even on a stock worker. ``
 from __future__ import annotations
 
 import json
-import re
-from ast import literal_eval
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import wraps
 from itertools import accumulate
-from pprint import pformat
 from typing import Any
 
 from celery import Celery
-from celery.utils.saferepr import saferepr
-from kombu.utils.json import dumps
 
 from celery_strategies.broker.constants import HIDDEN_HEADER
 from celery_strategies.upstream.app import TaskSender, get_registered_task
@@ -28,6 +23,7 @@ from celery_strategies.values import get_task_option
 TEXT_OPTIONS = ("argsrepr", "kwargsrepr")
 #: Stands for arguments for which the caller has given no text.
 HIDDEN = "(hidden)"
+CANVAS_TYPES = ("chain", "group", "chord")
 #: Set in the header if the job's task has ``keep_failed=True``.
 KEEP_FIELD = "keep_failed"
 
@@ -59,6 +55,28 @@ def mark_hidden_arguments(app: Celery, send: TaskSender) -> TaskSender:
         return send(producer, name, message, *rest, **options)
 
     return send_marked
+
+
+def wrap_chain_run(run: Callable[..., object]) -> Callable[..., object]:
+    """Return a ``run`` with which a text for a whole chain hides each step. Celery gives it only to the first."""
+
+    @wraps(run)
+    def run_chain(chain: Any, /, *args: object, **options: object) -> object:
+        if given := [name for name in TEXT_OPTIONS if options.get(name) is not None]:
+            chain = chain.clone()  # The caller may use the steps again.
+            hide_canvas(chain.tasks, given)
+        return run(chain, *args, **options)
+
+    return run_chain
+
+
+def hide_canvas(canvas: object, names: Iterable[str] = TEXT_OPTIONS) -> None:
+    """Give each job in some signatures the text options that it lacks."""
+    for signature in find_signatures(canvas):
+        # A dict among the arguments may just have the key "task". A canvas would pass its options on to later steps.
+        if "subtask_type" in signature and signature["subtask_type"] not in CANVAS_TYPES:
+            options = signature["options"]
+            options.update({name: HIDDEN for name in names if options.get(name) is None})
 
 
 def _show_texts(message: Any, texts: Mapping[str, str]) -> None:
@@ -140,37 +158,17 @@ def walk(payload: Any) -> Iterator[Any]:
 
 
 def _is_text_of(text: object, value: Any) -> bool:
-    """Return whether a text is the ``repr`` or the JSON of a value, in any layout."""
-    # Apps also hide arguments because they are huge, so the cheapest tests come first.
+    """Return whether a text is the ``repr`` or the JSON of a call's ``args`` or ``kwargs``."""
+    # Apps also hide arguments because they are huge, so the cheapest test comes first.
     shown = str(text)
     lengths = (len(part) if type(part) is str else 1 for part in walk(value))
     if any(total > len(shown) for total in accumulate(lengths)):
         return False
-
-    def is_written_by(write: Callable[[Any], str]) -> bool:
-        return _normalize(shown) == _normalize(write(value))
-
-    def is_parsed_by(parse: Callable[[str], Any], encode: Callable[[Any], str]) -> bool:
-        return bool(json.loads(encode(parse(shown))) == json.loads(encode(value)))
-
-    encoders = (dumps, partial(json.dumps, default=str))
-    tests = (
-        partial(is_written_by, repr),
-        *(
-            partial(is_parsed_by, parse, encode)
-            for parse in (json.loads, literal_eval)
-            for encode in encoders
-        ),
-        *(partial(is_written_by, write) for write in (saferepr, pformat)),
-    )
-    for test in tests:
-        # The arguments are the app's objects, and the text may be anything. In doubt, they are hidden.
-        with suppress(Exception):
-            if test():
-                return True
+    # The arguments are the app's objects, and the text may be anything. In doubt, they are hidden.
+    with suppress(Exception):
+        # A tuple of arguments is a list once it has been in a message.
+        forms = [value] if isinstance(value, dict) else [tuple(value), list(value)]
+        return shown in map(repr, forms) or json.loads(shown) == json.loads(
+            json.dumps(value, default=str)
+        )
     return False
-
-
-def _normalize(text: str) -> str:
-    """Return a ``repr`` without its layout, and with lists for tuples, as JSON has them."""
-    return re.sub(r"\s|,(?=\))", "", text).replace("(", "[").replace(")", "]")

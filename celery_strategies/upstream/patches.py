@@ -121,6 +121,8 @@ PATCHES = {
         Patch("celery.canvas:_chord", "apply", "publishing.eager:wrap_canvas_apply"),
         # The sender sees a chord's members one by one, and so cannot tell whether they have the same tenant.
         Patch("celery.canvas:_chord", "run", "publishing.chords:wrap_chord_run"),
+        # The sender sees a chain's options only on its first step, and cannot tell them from that step's own.
+        Patch("celery.canvas:_chain", "run", "publishing.hidden_arguments:wrap_chain_run"),
         # The sender sees one message at a time, so it cannot refuse a whole canvas, or recognize an errback.
         # Without strategies_max_backlog, these four only call the original.
         Patch(

@@ -75,7 +75,7 @@ from celery_strategies.worker.execution.failures import (
 from celery_strategies.worker.execution.hooks import RunHooks
 from celery_strategies.worker.execution.phases import Contents, Costs, Published, RunEnd, Terms
 from celery_strategies.worker.execution.redaction import redact_repr
-from celery_strategies.worker.execution.secrets import scrub_error
+from celery_strategies.worker.execution.secrets import may_be_hidden
 from celery_strategies.worker.execution.states import (
     CancelState,
     ErrorAfterSuccess,
@@ -409,10 +409,9 @@ class TaskDelivery(Delivery):
         if isinstance(reason, Exception) and (
             not upstream.REPORTS_REJECT or self.contents.disposal is Disposal.KEEP
         ):
-            text = truncate_line(self.contents.secrets.scrub(redact_repr(request.task, reason)))
-            traceback = describe_failure(
-                request.task, result.value, self.contents.secrets
-            ).traceback
+            hide = self.contents.secrets.is_hidden
+            text = truncate_line(redact_repr(request.task, reason, hide=hide))
+            traceback = describe_failure(request.task, result.value, hide=hide).traceback
             cause = FailureCause.REPORTED if upstream.REPORTS_REJECT else FailureCause.ERROR
             self.settle(Aborted(f"rejected: {text}", cause, traceback))
         elif is_retry or error is None or isinstance(error, Ignore):
@@ -490,9 +489,8 @@ class TaskDelivery(Delivery):
             self.count_as("retried", self.request.type)
         elif self.is_acked:
             self.count_as("failed", self.request.type)
-            details = describe_failure(
-                self.request.task, info, self.contents.secrets, self.end.raised
-            )
+            hide = self.contents.secrets.is_hidden
+            details = describe_failure(self.request.task, info, self.end.raised, hide=hide)
             self.settle(Failed(details, self.contents.disposal))
 
     def get_error_outcome(self, app: Celery, error: Exception) -> Outcome:
@@ -504,8 +502,9 @@ class TaskDelivery(Delivery):
         if isinstance(error, MemoryError) and has_started and not self.is_acked:
             return Requeued(RequeueReason.CRASHED)  # Celery leaves the message to be redelivered.
         prefix = "cannot record the outcome: " if has_started else ""
-        text = redact_repr(self.request.task if has_started else app, error)
-        return Aborted(prefix + truncate_line(scrub_error(self.message, text)), FailureCause.ERROR)
+        owner = self.request.task if has_started else app
+        text = redact_repr(owner, error, hide=may_be_hidden(self.message))
+        return Aborted(prefix + truncate_line(text), FailureCause.ERROR)
 
     def _build_backoff(self, backoff: Backoff) -> BackedOff:
         """Return the outcome that suspends the limits which an exception names, and puts the job back."""

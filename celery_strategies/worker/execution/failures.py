@@ -36,6 +36,7 @@ from celery_strategies.publishing.hidden_arguments import asks_to_keep, find_sig
 from celery_strategies.upstream.app import stores_results
 from celery_strategies.values import get_task_name, get_task_option
 from celery_strategies.worker.execution.redaction import (
+    HIDDEN_MESSAGE,
     get_message,
     redact_message,
     redact_traceback,
@@ -95,12 +96,12 @@ def drop_tracebacks(*errors: BaseException | None) -> None:
 
 
 def describe_failure(
-    task: Task, info: ExceptionInfo, secrets: Secrets, original: BaseException | None = None
+    task: Task, info: ExceptionInfo, original: BaseException | None = None, *, hide: bool
 ) -> ExceptionDetails:
     """Return the name, message and traceback with which a failed job is kept. Long texts lose their middle.
 
     *original* is the exception that the task has raised, if known. What the task's result backend would hide is left
-    out, and so are the job's *secrets*.
+    out. With *hide*, for a job with hidden arguments, so is each message.
     """
     error = unwrap_exception(info) if original is None else original
     name = type(error).__name__
@@ -109,13 +110,12 @@ def describe_failure(
         name = str(error.exc_cls_name)
         message = ", ".join(map(safe_str, error.exc_args or ()))
     traceback = info.traceback or ""
-    if (redacted := redact_message(task, error, traceback)) is not None:
+    redacted = message and HIDDEN_MESSAGE if hide else redact_message(task, error, traceback)
+    if redacted is not None:
         message = redacted
-        traceback = redact_traceback(task, error, info.tb)
+        traceback = redact_traceback(task, error, info.tb, hide=hide)
     return ExceptionDetails(
-        name,
-        _shorten(secrets.scrub(message), MAX_REASON_LENGTH),
-        _shorten(secrets.scrub(traceback), MAX_TRACEBACK_LENGTH),
+        name, _shorten(message, MAX_REASON_LENGTH), _shorten(traceback, MAX_TRACEBACK_LENGTH)
     )
 
 
@@ -150,12 +150,12 @@ def is_expected(task: Task, error: BaseException) -> bool:
 
 
 def describe_retry(task: Task, error: BaseException, secrets: Secrets) -> str:
-    """Return the line that a retry carries about its cause. It has no message if the task's failures are private."""
+    """Return the line that a retry carries about its cause. It has no message if the job's arguments are private."""
     name = type(error).__name__
-    if get_task_option(task, "keep_failed", True):
+    if get_task_option(task, "keep_failed", True) and not secrets.is_hidden:
         with suppress(Exception):  # From the exception's own __str__.
             redacted = redact_message(task, error, str(error))
-            message = secrets.scrub(str(error) if redacted is None else redacted)
+            message = str(error) if redacted is None else redacted
             return truncate_line(f"{name}: {message}".removesuffix(": "))
     return name
 
@@ -191,7 +191,7 @@ def _keep_unless_hidden(app: Celery, name: str, secrets: Secrets) -> Disposal:
     """Keep a job's hidden arguments only if each task that they belong to says ``keep_failed=True``."""
     owners = (
         secrets.later_tasks | {name}
-        if secrets.texts and not secrets.is_kept
+        if secrets.is_hidden and not secrets.is_kept
         else secrets.later_tasks
     )
     is_allowed = all(

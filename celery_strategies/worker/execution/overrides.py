@@ -32,7 +32,7 @@ from celery_strategies.worker.execution.exchanges import (
 from celery_strategies.worker.execution.failures import describe_retry
 from celery_strategies.worker.execution.states import Progress
 from celery_strategies.worker.execution.success import leave_tracer_after_success, note_success
-from celery_strategies.worker.execution.tasks import get_retry_cause, is_replacing
+from celery_strategies.worker.execution.tasks import get_retry_cause, is_replacing, select_arguments
 from celery_strategies.worker.execution.writes import repeat_backend_writes, repeat_publish
 
 #: While the main process reports the death of a child: what the retry of ``retry_on_worker_lost`` would inherit.
@@ -113,13 +113,6 @@ def _annotate_retry(delivery: TaskDelivery, name: str, options: dict[str, Any]) 
     )
 
 
-def _select_arguments(
-    args: Any = (), kwargs: Any = None, *_: object, **__: object
-) -> tuple[Any, Any]:
-    """Return the task's arguments among those of ``send_task``."""
-    return args or (), kwargs or {}
-
-
 def _get_first_sent_at(delivery: TaskDelivery) -> dict[str, object]:
     """Return the property by which a revoke tells the later steps of a job's workflow from new jobs with their ids."""
     properties = delivery.envelope["properties"]
@@ -187,7 +180,7 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
             origin = lost_job_origin.get() if options.get("retries") else None
             return send_task(origin, name, *args, **{**options, **inherited})
         options = _annotate_retry(delivery, name, options)
-        task_args, task_kwargs = _select_arguments(*args, **options)
+        task_args, task_kwargs = select_arguments(*args, **options)
         if mark := delivery.contents.secrets.get_retry_headers(task_args, task_kwargs):
             options["headers"] = {**(options["headers"] or {}), **mark}
         if is_same_task := name == delivery.request.type:

@@ -1,4 +1,4 @@
-"""Keep no more of a job's error than the app's result backend would.
+"""Keep no more of a job's error than the app's result backend would, and no message if its arguments are hidden.
 
 An app can hide secrets in errors by overriding ``prepare_exception`` of its result backend, as Nautobot does. Stock
 Celery then stores only the changed message. The records of failed and retried jobs must not undo that.
@@ -23,6 +23,8 @@ type BackendOwner = Task | Celery
 
 #: Stands for a message that the backend has failed to prepare. That message may have a secret.
 WITHHELD = "(withheld, because the result backend cannot prepare this exception)"
+#: Stands for the message of an error in a job with hidden arguments.
+HIDDEN_MESSAGE = "(hidden, like the arguments. The worker's log has the message)"
 CHAIN_SEPARATOR = "\nThe above exception has led to the following one:\n\n"
 
 
@@ -66,17 +68,21 @@ def redact_message(owner: BackendOwner, error: BaseException, text: str) -> str 
     return None
 
 
-def redact_repr(owner: BackendOwner, error: BaseException) -> str:
-    """Return the ``repr`` of an error, with the message that the result backend would store."""
+def redact_repr(owner: BackendOwner, error: BaseException, *, hide: bool) -> str:
+    """Return the ``repr`` of an error, with the message that the result backend would store. With *hide*, its class."""
+    if hide:
+        return type(error).__name__
     message = redact_message(owner, error, repr(error))
     return repr(error) if message is None else f"{type(error).__name__}({message!r})"
 
 
-def redact_traceback(owner: BackendOwner, error: BaseException, frames: TracebackType) -> str:
+def redact_traceback(
+    owner: BackendOwner, error: BaseException, frames: TracebackType, *, hide: bool
+) -> str:
     """Format the traceback of an error and of its causes, each with the message that the result backend would store.
 
     The frames have no source code, because the line that has raised may spell out the message. Replacing
-    the message in the original text would miss a cause or a note.
+    the message in the original text would miss a cause or a note. With *hide*, each error has only its class.
     """
     parts = []
     for each in _iter_chain(error):
@@ -85,9 +91,12 @@ def redact_traceback(owner: BackendOwner, error: BaseException, frames: Tracebac
         lines += (
             f'  File "{frame.filename}", line {frame.lineno}, in {frame.name}' for frame in stack
         )
-        original = get_message(each)
-        redacted = redact_message(owner, each, original)
-        lines.append(f"{type(each).__name__}: {original if redacted is None else redacted}\n")
+        if hide:
+            lines.append(f"{type(each).__name__}\n")
+        else:
+            original = get_message(each)
+            redacted = redact_message(owner, each, original)
+            lines.append(f"{type(each).__name__}: {original if redacted is None else redacted}\n")
         parts.append("\n".join(lines))
     return CHAIN_SEPARATOR.join(reversed(parts))
 

@@ -89,6 +89,7 @@ from celery_strategies.worker.execution.requests import (
     omit_dependents,
     verify_body,
 )
+from celery_strategies.worker.execution.secrets import may_be_hidden
 from celery_strategies.worker.execution.states import TraceResult
 from celery_strategies.worker.execution.tasks import has_custom_strategy, observe_task
 
@@ -375,7 +376,7 @@ class TaskRunner(Consumer):
 
     def on_decode_error(self, message: Message, exc: Exception) -> None:
         """Keep an undecodable message as failed. Celery would ack it."""
-        keep_if_rejected(message, f"cannot be decoded: {exc!r}")
+        keep_if_rejected(message, f"cannot be decoded: {_describe_error(message, exc)}")
         message.reject()
 
     def on_unknown_message(self, body: object, message: Message) -> None:
@@ -402,7 +403,7 @@ class TaskRunner(Consumer):
 
     def on_invalid_task(self, body: object, message: Message, exc: Exception) -> None:
         """Let Celery reject a malformed task message, and keep it as failed."""
-        keep_if_rejected(message, f"invalid task message: {exc!r}")
+        keep_if_rejected(message, f"invalid task message: {_describe_error(message, exc)}")
         super().on_invalid_task(body, message, exc)
 
     def on_task_request(self, request: Request) -> None:
@@ -446,6 +447,11 @@ class TaskRunner(Consumer):
             trace = partial(target, name, task_id, fields, body, content_type, encoding)
             delivery.run(lambda: TraceResult(*trace()), self.flush_events)
         delivery.end.is_recorded = True
+
+
+def _describe_error(message: Message, error: Exception) -> str:
+    """Return the ``repr`` of an error that may quote a message's body, or only its class if that is hidden."""
+    return type(error).__name__ if may_be_hidden(message) else repr(error)
 
 
 def keep_if_rejected(

@@ -1,6 +1,6 @@
 """Wrap a task's public methods, to learn three things of which Celery's signals tell too late.
 
-These are that the task's function has ended, with which exception it retries, and that it replaces itself. The
+These are that the task's function has ended, with what it retries, and with what it replaces itself. The
 wrappers stay on the task, since Celery and other libraries rebuild its tracer.
 """
 
@@ -18,6 +18,7 @@ from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
 
 from celery_strategies.consumer.features import get_features
+from celery_strategies.publishing.hidden_arguments import HIDDEN, hide_canvas
 from celery_strategies.publishing.wrappers import has_own_call
 from celery_strategies.worker.execution.current import get_current_delivery
 from celery_strategies.worker.execution.delivery import TaskDelivery
@@ -36,6 +37,7 @@ def observe_task(task: Task) -> None:
     else:
         wrap_once(task, "run", _observe_function, task_class)
     wrap_once(task, "retry", _observe_retry)
+    wrap_once(task, "replace", _hide_replacement)
     wrap_once(task, "on_replace", _observe_replace, task)
     for feature in get_features():
         feature.prepare_task(task)
@@ -89,23 +91,47 @@ def _observe_retry(retry: Callable[..., object]) -> Callable[..., object]:
             for argument in (kwargs.get("exc"), *args)
             if isinstance(argument, BaseException)
         )
+        job = get_current_delivery()
+        if isinstance(job, TaskDelivery):
+            new_args, new_kwargs = select_arguments(*args, **kwargs)
+            request = job.request
+            job.contents.secrets.note_retry(
+                new_args or request.args, new_kwargs or request.kwargs, kwargs
+            )
         token = _retry_cause.set(next(causes, None))
         try:
             return retry(*args, **kwargs)
         except BaseException as error:
             _hide_frame(error)
-            job = get_current_delivery()
-            if isinstance(error, MaxRetriesExceededError) and isinstance(job, TaskDelivery):
+            is_hidden = isinstance(job, TaskDelivery) and job.contents.secrets.is_hidden
+            if is_hidden and isinstance(error, MaxRetriesExceededError):
                 # Celery quotes the arguments, and the error goes to the log, the result and the errbacks.
-                error.args = tuple(
-                    job.contents.secrets.scrub(text) if isinstance(text, str) else text
-                    for text in error.args
-                )
+                text, found, _ = str(error).partition(" args:")
+                error.args = (f"{text}{found}{HIDDEN}",) if found else error.args
             raise
         finally:
             _retry_cause.reset(token)
 
     return retry_with_cause
+
+
+def select_arguments(
+    args: Any = (), kwargs: Any = None, *_: object, **__: object
+) -> tuple[Any, Any]:
+    """Return the task's arguments among those of ``send_task``, or of ``Task.retry``."""
+    return args or (), kwargs or {}
+
+
+def _hide_replacement(replace: Callable[..., object]) -> Callable[..., object]:
+    """Return a ``Task.replace`` that passes a job's hiding on. By ``on_replace``, Celery has added the later steps."""
+
+    def replace_hidden(*args: object, **kwargs: object) -> object:
+        job = get_current_delivery()
+        if isinstance(job, TaskDelivery) and job.contents.secrets.is_hidden:
+            hide_canvas((args, kwargs))
+        return replace(*args, **kwargs)
+
+    return replace_hidden
 
 
 def _observe_replace(on_replace: Callable[..., object], task: Task) -> Callable[..., object]:
@@ -119,7 +145,6 @@ def _observe_replace(on_replace: Callable[..., object], task: Task) -> Callable[
             if not isinstance(job, TaskDelivery) or task.request.is_eager:
                 return on_replace(*args, **kwargs)
             job.on_replace()
-            job.contents.secrets.hide_in_replacement((args, kwargs))
             try:
                 return on_replace(*args, **kwargs)
             except Ignore:  # How Celery ends a job whose replacement it has published.

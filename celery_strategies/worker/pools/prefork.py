@@ -56,7 +56,7 @@ from celery_strategies.worker.execution.failures import (
 from celery_strategies.worker.execution.overrides import lost_job_origin, lost_job_properties
 from celery_strategies.worker.execution.redaction import redact_repr
 from celery_strategies.worker.execution.requests import DetachedJob, decode_leniently
-from celery_strategies.worker.execution.secrets import Secrets
+from celery_strategies.worker.execution.secrets import Secrets, may_be_hidden
 from celery_strategies.worker.pools.base import SlotPool, is_revoking
 from celery_strategies.worker.pools.child import Child
 from celery_strategies.worker.pools.process_slot import ChildConfig, SlotWorker
@@ -331,8 +331,8 @@ class ProcessPool(SlotPool[Child]):
             child.state.stats_entry = encode_stats_entry("retried", request.type, run_time)
         elif "task-failed" in events:
             child.state.stats_entry = encode_stats_entry("failed", request.type, run_time)
-            # The traceback would show only the main process.
-            details = describe_failure(request.task, info, Secrets(request.message))
+            # The message is our own. The traceback would show only the main process.
+            details = describe_failure(request.task, info, hide=False)
             job.failure = details._replace(traceback="")
 
     def _report_termination(self, child: Child, request: Request) -> None:
@@ -413,7 +413,9 @@ class ProcessPool(SlotPool[Child]):
         if job is not None and job.should_requeue:
             super().on_job_lost(tag)
         elif job is None or child.report_error:
-            error = child.report_error and redact_repr(self.app, child.report_error)
+            # Without a request, the error is from reading the message, which may have hidden arguments.
+            hide = job is None or may_be_hidden(job.request.message)
+            error = child.report_error and redact_repr(self.app, child.report_error, hide=hide)
             reason = f"worker lost, and cannot record the outcome: {truncate_line(str(error))}"
             store.fail_job(tag, reason, FailureCause.WORKER_LOST, started=True)
         elif self._was_ended_by_shutdown(child, job.request):

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import json
-from base64 import b64decode
+from base64 import b64decode, b64encode
 from datetime import date
 from http import HTTPStatus
 from pprint import pformat
+from urllib.parse import quote
+from uuid import UUID
 
 import pytest
+from celery import chain, chord, group
+from celery.exceptions import Reject
 
 from celery_strategies import Client, limit
 from celery_strategies.broker.constants import HIDDEN_HEADER
+from celery_strategies.worker.execution.redaction import HIDDEN_MESSAGE
 from tests.support.waiting import sleep
 
 SECRET = "hunter2"
@@ -36,10 +41,8 @@ def log_in(app):
                     raise task.retry(countdown=60)
                 case "move":
                     raise task.retry((), {"password": password}, countdown=60)
-                case "next page":
-                    raise task.retry(kwargs={"ending": "retry", "page": 2}, countdown=60)
                 case "quote":
-                    raise KeyError(f"{'x' * 238} {password} is wrong {'x' * 1000}")
+                    raise KeyError(f"{password} is wrong")
                 case "hang":
                     sleep(60)
                 case "succeed":
@@ -124,15 +127,17 @@ def remove_mark(redis):
 
 
 @pytest.mark.parametrize("has_package", [True, False])
-def test_a_failed_job_is_kept_with_its_error_alone(redis, client, make_worker, log_in, has_package):
+def test_a_failed_job_is_kept_with_its_class_and_frames(
+    redis, client, make_worker, log_in, has_package
+):
     log_in().apply_async([SECRET], **HIDE)
     if not has_package:
         remove_mark(redis)
     make_worker().drain()
     job = client.get_job("a")
     assert (job.task, job.arguments) == ("log_in", "(secret) {}")
-    assert job.failure.reason == "the directory is down"
-    assert job.failure.traceback.endswith("OSError: the directory is down\n")
+    assert job.failure.reason == HIDDEN_MESSAGE
+    assert job.failure.traceback.endswith(", in log_in\nOSError\n")
     assert json.loads(job.stored.raw)["body"] == ""
     assert client.retry("a").changed == 0
     assert client.delete("a").changed == 1
@@ -147,24 +152,30 @@ def test_every_retry_keeps_the_text(redis, clock, client, make_worker, log_in, h
     worker = make_worker()
     for _ in range(2):
         worker.drain()
-        assert client.get_job("a").arguments == "(secret) {'ending': 'retry'}"
+        assert client.get_job("a").arguments == "(secret) (hidden)"
         clock.advance(61)
     worker.drain()
     job = assert_kept_without_arguments(client, redis, "MaxRetriesExceededError")
-    assert job.failure.reason == "Can't retry log_in[a] args:(hidden)"
     assert len(job.runs) == 3
 
 
-@pytest.mark.parametrize(
-    ("ending", "shown"),
-    [("next page", "(secret) {'ending': 'retry', 'page': 2}"), ("move", "(secret) (hidden)")],
-)
-def test_a_retry_shows_its_new_arguments_unless_they_were_hidden(
-    client, make_worker, log_in, ending, shown
-):
-    log_in().apply_async([SECRET], {"ending": ending}, **HIDE)
+def test_a_retry_hides_an_argument_that_it_has_moved(client, make_worker, log_in):
+    log_in().apply_async([SECRET], {"ending": "move"}, **HIDE)
     make_worker().drain()
-    assert client.get_job("a").arguments == shown
+    assert client.get_job("a").arguments == "(secret) (hidden)"
+
+
+@pytest.mark.parametrize("max_retries", [0, 1])
+def test_a_text_that_only_a_retry_has_hides_the_error(app, client, make_worker, max_retries):
+    @app.task(bind=True, shared=False, max_retries=max_retries)
+    def fetch_token(task, _token=None):
+        raise task.retry([SECRET], exc=KeyError(SECRET), argsrepr="(secret)")
+
+    fetch_token.apply_async(task_id="a")
+    make_worker().drain()
+    job = client.get_job("a")
+    assert SECRET not in repr((job.arguments, job.failure, job.runs))
+    assert "KeyError" in repr(job.runs)
 
 
 @pytest.mark.parametrize("is_chain", [False, True])
@@ -179,6 +190,51 @@ def test_a_replacement_hides_what_it_is_passed(app, redis, client, make_worker, 
     delegate.apply_async([SECRET], **HIDE)
     make_worker().drain()
     assert assert_kept_without_arguments(client, redis, "OSError").arguments.endswith(" (hidden)")
+
+
+def test_the_steps_behind_a_replacement_hide_nothing(app, client, make_worker):
+    work, fail = app.tasks["work"], app.tasks["fail"]
+
+    @app.task(bind=True, shared=False)
+    def delegate(task, _password):
+        return task.replace(work.si("b") | work.si("c"))
+
+    first = delegate.si(SECRET).set(**HIDE)
+    first.link(fail.si("callback").set(task_id="callback"))
+    (first | fail.si("next").set(task_id="next")).delay()
+    make_worker().drain()
+    for name in ("callback", "next"):
+        assert (client.get_job(name).failure.reason, client.retry(name).changed) == (name, 1)
+
+
+@pytest.mark.parametrize("first", ["work", "fail"])
+@pytest.mark.parametrize("shape", ["chain", "set", "group step", "in a group", "chord's body"])
+def test_a_text_for_a_whole_canvas_hides_each_step(
+    app, redis, command, make_worker, log_in, first, shape
+):
+    start, last = app.tasks[first].si("start"), log_in().si(SECRET, "quote")
+    text = {"argsrepr": "(secret)"}
+    match shape:
+        case "chain":
+            chain(start, last).apply_async(**text)
+        case "set":
+            chain(start, last).set(**text).delay()
+        case "group step":
+            chain(start, group(last, app.tasks["work"].si("b"))).apply_async(**text)
+        case "in a group":
+            group(start | last, app.tasks["work"].si("b")).apply_async(**text)
+        case _:
+            chord([app.tasks["work"].si("b")], start | last, app=app).apply_async(**text)
+    make_worker().drain()
+    failed = command("jobs list --state failed --json")
+    assert HIDDEN_MESSAGE in failed
+    assert (SECRET in failed, find_secret(redis)) == (False, [])
+
+
+def test_the_steps_of_a_hidden_chain_can_be_used_again(app, client):
+    first, second = (app.tasks["work"].si(name) for name in "ab")
+    chain(first, second).apply_async(argsrepr="(secret)")
+    assert not client.get_job(second.delay().id).has_hidden_arguments
 
 
 def test_a_stock_workers_retry_stays_hidden_also_in_the_history(
@@ -201,31 +257,53 @@ def test_a_text_that_looks_like_arguments_hides_the_return_value(client, make_wo
     assert client.get_job("a").has_hidden_arguments
 
 
-def test_an_error_that_quotes_an_argument_loses_it_before_it_is_shortened(
-    redis, client, make_worker, log_in
+def _raise_from(value):
+    raise RuntimeError from KeyError(value)
+
+
+def _raise_with_note(value):
+    error = ValueError()
+    error.add_note(value)
+    raise error
+
+
+def _raise_group(value):
+    raise ExceptionGroup("all", [KeyError(value)])
+
+
+def _reject(value):
+    raise Reject(OSError(value), requeue=False)
+
+
+@pytest.mark.parametrize(
+    "fail", [int, _raise_from, _raise_with_note, _raise_group, _reject], ids=lambda f: f.__name__
+)
+@pytest.mark.parametrize("keep_failed", [{}, {"keep_failed": True}], ids=["default", "kept"])
+def test_no_message_is_kept_however_it_spells_an_argument(
+    app, client, make_worker, caplog, fail, keep_failed
 ):
-    task = log_in(autoretry_for=[KeyError], max_retries=1, default_retry_delay=0)
-    task.apply_async([SECRET], {"ending": "quote"}, **HIDE)
+    @app.task(
+        shared=False, autoretry_for=[Exception], max_retries=1, default_retry_delay=0, **keep_failed
+    )
+    def call(token):
+        fail(quote(f"/{token}"))
+
+    token = UUID(int=2**100)
+    call.apply_async([token], **HIDE)
     make_worker().drain()
-    job = assert_kept_without_arguments(client, redis, "KeyError")
-    assert "x (hidden) " in job.failure.reason
-    assert "hunt" not in repr((job.failure, job.runs))
+    job = client.get_job("a")
+    assert "in call\n" in job.failure.traceback
+    assert str(token) not in repr((job.failure, job.runs))
+    assert str(token) in caplog.text
 
 
-def test_pydantics_error_has_no_part_of_an_argument(app, redis, client, make_worker):
-    pydantic = pytest.importorskip("pydantic")
-
-    class Login(pydantic.BaseModel):
-        user: str
-
-    @app.task(shared=False)
-    def validate(login):
-        Login.model_validate(login)
-
-    validate.apply_async([{"password": SECRET * 20}], **HIDE)
+def test_the_error_of_an_undecodable_body_has_no_message(app, redis, client, make_worker):
+    app.send_task("work", [SECRET], **HIDE)
+    message = json.loads(redis.client.lpop("jobs"))
+    message["body"] = b64encode(b"\xff" + SECRET.encode()).decode()
+    redis.client.lpush("jobs", json.dumps(message))
     make_worker().drain()
-    job = assert_kept_without_arguments(client, redis, "ValidationError")
-    assert "Field required [type=missing, input_value=(hidden), " in job.failure.reason
+    assert_kept_without_arguments(client, redis, "InvalidTaskError")
 
 
 def test_keep_failed_keeps_the_arguments_and_shows_none(client, command, make_worker, log_in):
@@ -296,9 +374,8 @@ def test_the_error_of_a_limits_key_has_no_argument(app, redis, client, make_work
 
     call.apply_async([SECRET], **HIDE)
     make_worker().drain()
-    assert (
-        "(hidden)" in assert_kept_without_arguments(client, redis, "StrategiesError").failure.reason
-    )
+    job = assert_kept_without_arguments(client, redis, "StrategiesError")
+    assert job.failure.reason.endswith(f"cannot compute the key for task {call.name}: KeyError")
 
 
 KWARGS = {"password": "süß", "rows": [(1, 2)], "day": date(2030, 1, 31)}
@@ -308,16 +385,21 @@ KWARGS = {"password": "süß", "rows": [(1, 2)], "day": date(2030, 1, 31)}
     "text",
     [
         repr(KWARGS),
-        pformat(KWARGS, width=20),
         json.dumps(KWARGS, default=str),
         json.dumps(KWARGS, default=str, indent=2, sort_keys=True, ensure_ascii=False),
     ],
-    ids=["repr", "pformat", "JSON", "pretty JSON"],
+    ids=["repr", "JSON", "pretty JSON"],
 )
 def test_a_text_that_shows_all_arguments_hides_nothing(client, make_worker, log_in, text):
     log_in().apply_async(kwargs=KWARGS, task_id="a", kwargsrepr=text)
     make_worker().drain()
     assert client.retry("a").changed == 1
+
+
+def test_any_other_text_hides(client, make_worker, log_in):
+    log_in().apply_async(kwargs=KWARGS, task_id="a", kwargsrepr=pformat(KWARGS, width=20))
+    make_worker().drain()
+    assert client.retry("a").changed == 0
 
 
 def test_the_producer_judges_a_text_by_the_arguments_as_they_were(client, make_worker, log_in):
