@@ -234,15 +234,12 @@ def capture_messages(
 
 
 @contextmanager
-def override_put(
-    producer: Any, put: Callable[[Any, str, dict[str, Any]], None], is_dropped: Callable[[], bool]
-) -> Iterator[None]:
+def override_put(producer: Any, put: Callable[[Any, str, dict[str, Any]], None]) -> Iterator[None]:
     """Make a producer pass its messages to a function inside the block, instead of pushing them to Redis lists.
 
     Args:
         producer: A ``kombu.Producer``.
         put: Called in each attempt with the channel, and with each queue that receives the message and its envelope.
-        is_dropped: Once this returns True, further messages, such as the ``task-sent`` event, are not published.
 
     Raises:
         ImproperlyConfigured: The transport is not Redis.
@@ -254,8 +251,6 @@ def override_put(
         channel = producer.channel
         if not hasattr(channel, "_q_for_pri"):
             raise unsupported_broker(producer.connection.transport.driver_type)
-        if is_dropped():
-            return None
         with override_item(
             vars(channel), "_put", lambda queue, envelope, **_: put(channel, queue, envelope)
         ):

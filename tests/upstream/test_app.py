@@ -73,7 +73,7 @@ def test_an_overridden_put_gets_the_message_and_its_destination(broker, make_app
         destinations.append(upstream.get_destination(channel, queue, envelope))
 
     with make_app().producer_or_acquire() as producer:
-        with upstream.override_put(producer, put, lambda: False):
+        with upstream.override_put(producer, put):
             producer.publish("inside", routing_key="jobs", priority=4)
         assert broker.get_list_lengths() == {}
         producer.publish("outside", routing_key="jobs", priority=4)

@@ -34,7 +34,7 @@ from celery_strategies.contrib.deduplication.models import (
     UniqueClaim,
     UniqueMode,
 )
-from celery_strategies.contrib.deduplication.scopes import select_scope
+from celery_strategies.contrib.deduplication.scopes import select_scope, warn_if_varying
 from celery_strategies.errors import UniqueKeyError, truncate_line
 from celery_strategies.publishing.arguments import get_signature
 from celery_strategies.publishing.batch import copy_result, current_batch
@@ -45,6 +45,7 @@ from celery_strategies.publishing.wrappers import read_signature
 from celery_strategies.settings import Settings, read_settings
 from celery_strategies.upstream import app as upstream
 from celery_strategies.upstream.app import stores_results
+from celery_strategies.utils import override_item
 from celery_strategies.values import get_task_name, to_id, to_plain
 
 logger = logging.getLogger(__name__)
@@ -157,18 +158,25 @@ class _Publisher:
         self._is_debounced = declaration.mode == "debounce" and self._kind == "call"
         self._token = uuid.uuid4().hex
         self._existing_id: str | None = None
+        #: What the caller has passed, by name. The receivers of Celery's signals may add to the caller's own dicts.
+        self._passed_keywords = set(options.get("kwargs") or ())
+        self._passed_headers = set(options.get("headers") or ())
+        #: The parts of the key that depend on the arguments, and on the rest of the message.
+        self._arguments: str | None = None
+        self._scope: str | None = None
+        self._has_message = False
 
     def publish(self, send_task: Callable[..., Any]) -> Any:
         """Call Celery's ``send_task``, and return the result of the new job, or of the existing one."""
         options = self._options
-        # Before the publish, in which Celery and the receivers of its signals may change the options.
-        self._scope = self._encode_scope()
-        self._arguments = self._encode_arguments(
-            options.get("args") or (), options.get("kwargs") or {}
-        )
+        if self._declaration.key is not None:
+            self._arguments = self._encode_arguments(
+                options.get("args") or (), options.get("kwargs") or {}
+            )
+        is_exempt = self._declaration.key is not None and self._arguments is None
         # The scripts cannot see the expiry of protocol 1, which is in the body.
         has_hidden_expiry = options.get("expires") and self._app.conf.task_protocol == 1
-        if self._arguments is None or (has_hidden_expiry and not self._is_debounced):
+        if is_exempt or (has_hidden_expiry and not self._is_debounced):
             return send_task(**options)
         if not self._task.ignore_result:
             self._validate_backend()
@@ -181,7 +189,9 @@ class _Publisher:
         add_to_parent = options.pop("add_to_parent", True)
         with (
             self._app.producer_or_acquire(producer) as producer,
-            upstream.override_put(producer, self._put, lambda: self._existing_id is not None),
+            override_item(
+                vars(producer), "publish", partial(self._publish, producer, producer.publish)
+            ),
         ):
             result = send_task(**options, producer=producer, add_to_parent=False)
         if self._existing_id is not None:
@@ -189,6 +199,28 @@ class _Publisher:
         if add_to_parent and (parent := self._app.current_worker_task):
             parent.add_trail(result)
         return result
+
+    def _publish(
+        self, producer: Any, publish: Callable[..., object], /, body: Any, **published: Any
+    ) -> object:
+        """Stand in for the producer's ``publish``, which gets the message as the signals have left it."""
+        if self._has_message:  # This is its task-sent event.
+            return None if self._existing_id is not None else publish(body, **published)
+        self._has_message = True
+        scope = self._select_eta(body, published["headers"])
+        if self._declaration.key is None:
+            args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
+            self._arguments = self._encode_arguments(args, kwargs)
+            scope |= self._select_scope(kwargs, published)
+        if self._arguments is None:
+            return publish(body, **published)
+        try:
+            self._scope = _encode(scope) if scope else None
+        except Exception:
+            # A router may consume an option that JSON cannot hold. Such a call equals no other.
+            self._scope = self._token
+        with upstream.override_put(producer, self._put):
+            return publish(body, **published)
 
     def _encode_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
         """Return the part of the key that depends on the arguments, or None if the call is exempt."""
@@ -207,10 +239,20 @@ class _Publisher:
                 "Pass key=, a function that returns a JSON-serializable value"
             ) from error
 
-    def _encode_scope(self) -> str | None:
-        """Return what the caller has passed besides the arguments and the queue, or None if nothing of it counts."""
-        if self._declaration.key is not None:
-            return None
+    def _select_eta(self, body: Any, headers: Mapping[str, Any]) -> dict[str, object]:
+        """Return the part of the scope that keeps a call from being dropped for a job of another time.
+
+        A countdown names no time. And a job that is unique until its end must have no second one beside it.
+        """
+        if self._declaration.mode != "start" or self._options.get("countdown"):
+            return {}
+        eta = _parse_time_ms((body if isinstance(body, dict) else headers).get("eta"))
+        return {"eta": eta} if eta and eta > 1000 * time.time() else {}
+
+    def _select_scope(
+        self, kwargs: Mapping[str, object], published: Mapping[str, Any]
+    ) -> dict[str, object]:
+        """Return the rest of the scope, and warn about what a signal adds to keep calls apart."""
         settings = _get_settings(self._app) or Settings()
         tenant_headers = (
             settings.fair_key_header,
@@ -218,27 +260,31 @@ class _Publisher:
             settings.fair_concurrency_header,
             settings.group_key_header,
         )
-        scope = select_scope(self._task, self._options, tenant_headers)
-        try:
-            return _encode(scope) if scope else None
-        except Exception:
-            # A router may consume an option that JSON cannot hold. Such a call equals no other.
-            return self._token
+        scope = select_scope(
+            self._task, self._options, published, self._passed_headers, tenant_headers
+        )
+        if self._kind == "call":
+            for kind, values, passed in (
+                ("header", scope.get("headers", {}), self._passed_headers),
+                ("keyword", kwargs, self._passed_keywords),
+                ("option", scope, {*self._options, "headers"}),
+            ):
+                for name in values.keys() - passed:
+                    warn_if_varying(self._task, f"{kind} {name}", values[name])
+        return scope
 
     def _identify_scope(self, queue: str | None, task_id: str) -> str | None:
         """Return the part of the key that depends on the scope and on the queue, which is None with an exchange.
 
         A plain call to the task's usual queue has none, so that its message needs no header for it.
         """
-        if self._declaration.key is not None:
-            return None
         if self._kind == "retry":
             # A retry that names headers of its own has lost those of its job.
             parent = find_parent()
             is_own = parent and parent.headers.get("id") == task_id
             headers = parent.headers if parent and is_own else self._options.get("headers") or {}
             return str(headers.get(SCOPE_HEADER) or "") or None
-        if queue == get_task_queue(self._task, is_static=True):
+        if self._declaration.key is not None or queue == get_task_queue(self._task, is_static=True):
             queue = None
         return _hash([queue, self._scope]) if queue or self._scope else None
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 from celery import signals
@@ -12,8 +13,10 @@ from kombu import Exchange, Queue
 from celery_strategies import Backoff, debounce, unique
 from celery_strategies.admin import Client, JobSelector
 from celery_strategies.broker.models import RequeueReason
+from celery_strategies.contrib.deduplication import scopes
+from celery_strategies.publishing.batch import publish_batch
 from tests.contrib.deduplication import test_publishing as fixtures
-from tests.support.waiting import wait_until
+from tests.support.waiting import sleep, wait_until
 
 declare, store, fake_worker, web1 = (
     fixtures.declare,
@@ -36,6 +39,8 @@ DIFFERENT = [
     {"headers": {"headers": {"account": "acme"}}},
     {"headers": {"pull_request_id": 1}},
     {"headers": {"pull_request_id": 2}},
+    {"headers": {"lang": "de"}},
+    {"headers": {"origin": "shop"}},
     {"user_id": 1},
     {"user_id": 2},
     {"stamped_headers": ["batch"], "batch": 1},
@@ -99,21 +104,84 @@ def test_where_a_call_comes_from_does_not_count(app, declare, decorator):
         *("sentry-trace", "sentry-task-enqueued-time", "baggage", "traceparent", "X-B3-TraceId"),
         *("X-Request-ID", "x_request_id", "requestId", "CORRELATION_ID", "trace_id"),
         *("celery_beat_task", "periodic_task_name", "fair_sent", "x-strategies-scope"),
+        *("__django_structlog__", "Correlation-ID", "CELERY_PARENT_ID", "elasticapm"),
     ]
     ids = {call(sync, headers={name: name, "headers": {name: name}}) for name in names}
     assert ids == {call(sync)}
 
 
-def test_a_header_that_a_signal_adds_does_not_count(declare):
-    def add(headers, **_):
-        headers["visit"] = headers["id"]
+@pytest.fixture
+def on_publish(monkeypatch):
+    """Connect a receiver of ``before_task_publish`` for this test."""
+    monkeypatch.setattr(scopes, "_first_values", {})
+    receivers = []
+    yield lambda receiver: receivers.append(signals.before_task_publish.connect(receiver))
+    for receiver in receivers:
+        signals.before_task_publish.disconnect(receiver)
 
+
+#: Where a receiver can leave an account, and how the warning names that.
+PLACES = {
+    "header account": lambda name, headers, **_: headers.update(account=name),
+    "header lang": lambda name, headers, **_: headers.update(lang=name),
+    "header headers": lambda name, headers, **_: headers.update(headers={"account": name}),
+    "keyword account_name": lambda name, body, **_: (
+        body["kwargs"] if isinstance(body, dict) else body[1]
+    ).update(account_name=name),
+    "option account": lambda name, properties, **_: properties.update(account=name),
+}
+
+
+@each_decorator
+@pytest.mark.parametrize("place", PLACES)
+def test_what_a_signal_adds_counts_and_is_named_once(declare, on_publish, caplog, decorator, place):
+    accounts = iter(["acme", "acme", "bolt", "bolt", "acme"])
+    on_publish(lambda **message: PLACES[place](next(accounts), **message))
+    sync = declare(decorator)
+    acme = call(sync)
+    assert (call(sync), caplog.messages) == (acme, [])
+    bolt = call(sync)
+    assert (call(sync), call(sync)) == (bolt, acme) != (acme, acme)
+    [warning] = caplog.messages
+    assert f"only if they have the same {place}, which a signal adds" in warning
+
+
+@pytest.mark.parametrize("place", ["header account", "keyword account_name"])
+def test_what_a_signal_adds_counts_in_protocol_1_and_in_a_batch(app, declare, on_publish, place):
+    app.conf.task_protocol = 1
+    accounts = iter(["acme", "bolt", "acme"])
+    on_publish(lambda **message: PLACES[place](next(accounts), **message))
     sync = declare(unique())
-    signals.before_task_publish.connect(add)
-    try:
-        assert call(sync, **ACME) == call(sync, **ACME)
-    finally:
-        signals.before_task_publish.disconnect(add)
+    acme, bolt, same = publish_batch([sync.s(1) for _ in range(3)])
+    assert acme.id == same.id != bolt.id
+
+
+def test_a_key_function_replaces_what_a_signal_adds(declare, on_publish, caplog):
+    on_publish(lambda headers, **_: headers.update(visit=headers["id"]))
+    sync = declare(unique(key=lambda account: account))
+    assert (call(sync), caplog.messages) == (call(sync), [])
+
+
+def test_each_header_that_celery_adds_is_known(app, declare):
+    headers = app.amqp.as_task_v2("id", "sync").headers
+    assert headers.keys() - scopes.CELERY_HEADERS == {"lang"}
+
+
+@pytest.mark.parametrize("key", [None, lambda account: account], ids=["arguments", "key"])
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_each_eta_has_a_job_of_its_own(app, declare, key, protocol):
+    app.conf.task_protocol = protocol
+    remind, noon = declare(unique(key=key)), datetime.now(UTC) + timedelta(hours=1)
+    etas = [None, noon, noon + timedelta(days=1)]
+    first = [call(remind, eta=eta) for eta in etas]
+    assert len(set(first)) == 3
+    elsewhere = noon.astimezone(timezone(timedelta(hours=2)))
+    assert [call(remind, eta=eta) for eta in (datetime.now(UTC), elsewhere, etas[2])] == first
+
+
+def test_an_eta_makes_no_second_job_beside_one_that_is_unique_until_its_end(declare):
+    sync = declare(unique(until="end"))
+    assert call(sync) == call(sync, eta=datetime.now(UTC) + timedelta(hours=1))
 
 
 @pytest.mark.parametrize(
@@ -258,3 +326,26 @@ def test_a_stock_worker_frees_the_key_of_a_job_whose_task_it_lacks(
     assert redis.client.keys("*:unique*")
     start_worker(stock=True, pool="solo", project="proj")
     wait_until(lambda: not redis.client.keys("*:unique*"), "the key is free")
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_the_job_of_a_missing_worker_takes_its_key_again_if_that_is_free(
+    app, clock, make_worker, is_taken
+):
+    @app.task(shared=False, acks_late=True)
+    @unique(until="end")
+    def report(_):
+        sleep(60)
+
+    first, killed = call(report), make_worker(strategies_lease=None)
+    killed.drain()
+    killed.die()
+    other = make_worker("other")
+    other.run_for(clock, 40, 2)
+    second = call(report) if is_taken else None
+    assert second != first
+    other.run_for(clock, 300, 2)
+    with Client(app) as client:
+        assert client.get_job(first).state.value == "waiting"
+    assert call(report) == (second or first)
+    killed._jobs.clear()
