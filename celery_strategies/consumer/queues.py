@@ -43,7 +43,7 @@ def validate_queue_names(
 ) -> None:
     """Raise ImproperlyConfigured if a custom ``sep`` gives a queue the name of another queue's list.
 
-    So does an invalid ``x-max-priority``, and a queue that is to stop at a failure but keeps no order.
+    So does a queue that is to stop at a failure but keeps no order.
     """
     keys = Keys(get_kombu_names(connection)._replace(global_keyprefix=""))
     names = {queue.name for queue in queues}

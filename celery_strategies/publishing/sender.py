@@ -15,7 +15,7 @@ from celery import Celery, signals
 from kombu import Producer, Queue
 
 from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY
-from celery_strategies.errors import FairShareError, ImproperlyConfigured, truncate_line
+from celery_strategies.errors import FairShareError, truncate_line
 from celery_strategies.publishing.backlog_limit.counting import BacklogLimit, current_call
 from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.errbacks import (
@@ -147,7 +147,8 @@ class StrategiesSender:
             """Return one step for each level. Kombu's steps would put priorities 0, 1 and 2 in the same list."""
             is_named = queue and queue.name == destination
             # An exchange may also route to the queues of other apps, whose workers read only Kombu's steps.
-            count = levels if is_named else self._get_levels(self._app.amqp.queues.get(destination))
+            is_own = is_named or destination in self._app.amqp.queues
+            count = is_own and self._settings.get_priority_levels(destination)
             return range(count) if count else None
 
         with override_priority_steps(producer, get_steps):
@@ -159,7 +160,7 @@ class StrategiesSender:
         """Add the priority and the headers to *options*. Return the message, its queue and that queue's levels."""
         make_route_plain(options)
         queue = self._get_queue(options)
-        levels = self._get_levels(queue)
+        levels = self._settings.get_priority_levels(queue.name) if queue else None
         default_priority = self._get_default_priority(levels)
         if options.get("priority") is None and default_priority is not None:
             options["priority"] = default_priority
@@ -172,14 +173,6 @@ class StrategiesSender:
         # A receiver of this signal can still set a priority.
         receivers = signals.before_task_publish.receivers
         return bool(options.get("priority") or receivers or self._lacks_step_zero)
-
-    def _get_levels(self, queue: Queue | None) -> int | None:
-        """Return the number of priority levels of a queue. An invalid number is logged and ignored."""
-        try:
-            return self._settings.get_priority_levels(queue) if queue else None
-        except ImproperlyConfigured as error:
-            log_unless_strict(self._settings, "priority", error)
-            return None
 
     def _get_queue(self, options: Mapping[str, Any]) -> Queue | None:
         """Return the destination queue, or None if the message is routed by an exchange."""

@@ -326,28 +326,22 @@ class Settings:
             return self.max_backlog.get(queue)
         return self.max_backlog
 
-    def get_priority_levels(self, queue: Queue | str) -> int | None:
-        """Return the number of priority levels of a queue.
+    def get_priority_levels(self, queue: str) -> int | None:
+        """Return the number of priority levels of a queue, from 1 to 10, or None if it has none."""
+        levels = self.priority_levels
+        return levels.get(queue) if isinstance(levels, Mapping) else levels
 
-        In order of precedence, this is the queue's entry in ``strategies_priority_levels``, its
-        ``x-max-priority`` plus one (Celery sets that argument from ``task_queue_max_priority``),
-        or the number configured for all queues.
+    def count_read_levels(self, queue: Queue | str) -> int:
+        """Return how many levels of a queue workers read.
 
-        Args:
-            queue: The queue or its name. Only a ``Queue`` carries ``x-max-priority``.
-
-        Returns:
-            A number from 1 to 10, or None if no levels are configured.
-
-        Raises:
-            ImproperlyConfigured: The queue's ``x-max-priority`` is invalid.
+        Up to release 0.2.0, producers also gave a queue the levels of its ``x-max-priority``. Jobs may wait in those.
         """
-        name = queue if isinstance(queue, str) else queue.name
-        if isinstance(self.priority_levels, Mapping) and name in self.priority_levels:
-            return self.priority_levels[name]
-        if isinstance(queue, Queue) and (max_priority := _get_max_priority(queue)) is not None:
-            return min(max_priority + 1, MAX_PRIORITY_LEVELS)
-        return self.priority_levels if isinstance(self.priority_levels, int) else None
+        if isinstance(queue, str):
+            return self.get_priority_levels(queue) or 0
+        arguments = queue.queue_arguments or {}
+        highest = arguments.get("x-max-priority", getattr(queue, "max_priority", None))
+        earlier = min(highest + 1, MAX_PRIORITY_LEVELS) if isinstance(highest, int) else 0
+        return max(earlier, self.count_read_levels(queue.name))
 
     def get_priority_steps(
         self, queue: Queue | str, steps: Iterable[int] | None = None
@@ -363,11 +357,8 @@ class Settings:
 
         Returns:
             The priorities, highest (0) first.
-
-        Raises:
-            ImproperlyConfigured: The queue's ``x-max-priority`` is invalid.
         """
-        levels = self.get_priority_levels(queue) or 0
+        levels = self.count_read_levels(queue)
         transport_steps = DEFAULT_PRIORITY_STEPS if steps is None else to_plain(steps)
         used = (step for step in sorted(transport_steps) if levels <= step < MAX_PRIORITY_LEVELS)
         return (*range(levels), *used)
@@ -376,15 +367,3 @@ class Settings:
 def get_transport_steps(options: Mapping[str, Any] | None) -> tuple[int, ...]:
     """Return the priorities whose lists a stock worker with these transport options reads."""
     return tuple(to_plain((options or {}).get("priority_steps")) or DEFAULT_PRIORITY_STEPS)
-
-
-def _get_max_priority(queue: Queue) -> int | None:
-    """Return the validated ``x-max-priority`` of a queue, or None if it has none."""
-    value: object = (queue.queue_arguments or {}).get("x-max-priority")
-    if value is None:
-        value = getattr(queue, "max_priority", None)
-    value = to_plain(value)
-    if value is None or (isinstance(value, int) and not isinstance(value, bool) and value >= 0):
-        return value
-    setting = f"x-max-priority of queue {queue.name!r}"
-    raise invalid_setting(setting, value, "must be an integer of at least 0")

@@ -146,10 +146,8 @@ def _get_remedy(worker: WorkController) -> str:
 
 
 def _count_levels(app: Celery, settings: Settings) -> int:
-    """Return the most priority levels that any of an app's queues has, or 0."""
-    return max(
-        (settings.get_priority_levels(queue) or 0 for queue in app.amqp.queues.values()), default=0
-    )
+    """Return the most priority levels that a worker reads of any of an app's queues, or 0."""
+    return max(map(settings.count_read_levels, app.amqp.queues.values()), default=0)
 
 
 def _uses_strategies(worker: WorkController, settings: Settings) -> bool:

@@ -32,7 +32,7 @@ def test_each_priority_has_its_own_list(broker: Broker, make_app: MakeApp) -> No
         ({"strategies_priority_levels": 3, "strategies_default_priority": 2}, 2),
         ({"strategies_priority_levels": 3, "task_default_priority": 0}, 0),
         ({"strategies_priority_levels": {"others": 3}}, 0),
-        ({"strategies_strategy": "max_len", "task_queue_max_priority": 4}, 1),
+        ({"strategies_strategy": "max_len", "task_queue_max_priority": 4}, 0),
     ],
 )
 def test_task_without_a_priority_gets_the_default(
@@ -42,6 +42,16 @@ def test_task_without_a_priority_gets_the_default(
     (name,) = broker.get_list_lengths()
     assert name == ("celery" if priority == 0 else f"celery\x06\x16{priority}")
     assert broker.get_messages(name)[0].priority == priority
+
+
+def test_a_queues_max_priority_puts_no_job_where_stock_workers_do_not_look(
+    broker: Broker, make_app: MakeApp
+) -> None:
+    app = make_app(strategies_fair_share=True, task_queue_max_priority=10)
+    for priority in (None, *range(10)):
+        app.send_task("mailer.send", queue="mail", priority=priority)
+    lists = {"mail": 4, "mail\x06\x163": 3, "mail\x06\x166": 3, "mail\x06\x169": 1}
+    assert broker.get_list_lengths() == lists
 
 
 def test_priority_steps_do_not_leak_on_a_shared_connection(

@@ -256,14 +256,11 @@ def test_invalid_settings_are_ignored_and_valid_ones_apply(
     app.tasks["add"].delay("acme")
     app.tasks["add"].apply_async(("bolt",), queue=Queue("celery", max_priority=-1))
     assert [name for name, _ in broker.get_tenants()] == ["acme", "bolt"]
-    typo, path, queue = caplog.messages
+    typo, path = caplog.messages
     assert typo.endswith(
         "publishing: strategies_priority_level is not a setting; did you mean strategies_priority_levels?"
     )
     assert "strategies_group_key = 'nowhere:get_group': cannot be imported: ModuleNot" in path
-    assert (
-        "without its priority: x-max-priority of queue 'celery' = -1: must be an integer" in queue
-    )
 
 
 def test_strict_mode_raises_on_every_publish_for_an_invalid_setting(

@@ -276,15 +276,20 @@ def test_unrelated_names_are_ignored() -> None:
 # -- priorities ------------------------------------------------------------------------------------
 
 
-def test_most_specific_priority_levels_take_precedence() -> None:
-    queue = Queue("a", max_priority=4)
+def test_only_the_setting_gives_a_queue_levels() -> None:
     assert Settings().get_priority_levels("a") is None
     assert Settings(priority_levels=3).get_priority_levels("a") == 3
-    assert Settings(priority_levels=3).get_priority_levels(queue) == 5
-    assert Settings(priority_levels={"a": 2}).get_priority_levels(queue) == 2
-    assert Settings().get_priority_levels(Queue("a", queue_arguments={"x-max-priority": 255})) == 10
-    with pytest.raises(ImproperlyConfigured, match=r"^x-max-priority of queue 'a' = -1: must"):
-        Settings().get_priority_levels(Queue("a", max_priority=-1))
+    assert Settings(priority_levels={"a": 2}).get_priority_levels("a") == 2
+    assert Settings(priority_levels={"a": 2}).get_priority_levels("b") is None
+
+
+@pytest.mark.parametrize(("highest", "levels"), [(4, 5), (255, 10), (1, 3), (-1, 3), (None, 3)])
+def test_workers_also_read_the_levels_of_a_queues_max_priority(highest: Any, levels: int) -> None:
+    for queue in (
+        Queue("a", max_priority=highest),
+        Queue("a", queue_arguments={"x-max-priority": highest}),
+    ):
+        assert Settings(priority_levels=3).get_priority_steps(queue, []) == tuple(range(levels))
 
 
 def test_priority_steps_include_those_of_stock_producers() -> None:

@@ -145,7 +145,6 @@ def test_commands_that_cannot_be_carried_out_are_refused(start_worker, control, 
     ("arguments", "error"),
     [
         ({"queue": "jobs:3"}, "the list for priority 3 of queue 'jobs'"),
-        ({"queue": "new", "queue_arguments": {"x-max-priority": "10"}}, "x-max-priority"),
         ({"queue": None}, "must be a string"),
         ({"queue": "\ud83d"}, "must be a string"),
     ],

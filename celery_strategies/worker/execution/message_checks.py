@@ -9,6 +9,7 @@ from bisect import bisect
 from collections.abc import Mapping
 from decimal import Decimal
 from enum import IntFlag, auto
+from functools import cached_property
 from typing import Any
 from uuid import UUID
 
@@ -18,6 +19,7 @@ from celery.utils.log import get_logger
 from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.errors import truncate_line
+from celery_strategies.publishing.second_apps import find_second_apps
 from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, CheckName
 from celery_strategies.settings.loader import spell_key
 from celery_strategies.utils import is_number
@@ -64,10 +66,12 @@ class MessageChecker:
             name: spell_key(app.conf, name)
             for name in ("fair_share", "group_mode", "max_backlog", "priority_levels")
         }
-        #: The number of priority levels of each queue.
-        self._levels: dict[str, int | None] = {}
         #: The first priority that was seen in each queue and step of Kombu's.
         self._priorities: dict[tuple[str, int], int] = {}
+
+    @cached_property
+    def _has_second_app(self) -> bool:
+        return any(find_second_apps(self._app, self._settings, is_worker=True))
 
     def check(self, queue: str, message: Any, fields: Mapping[str, Any]) -> None:
         """Check a message of a queue. *fields* has the name and the id of its task."""
@@ -97,8 +101,9 @@ class MessageChecker:
             problem = f"has the header {min(misspelt)}, which has no effect"
             self._warn(Mistake.MISSPELT_HEADER, check, fields, problem, f"Did you mean {header}?")
         elif settings.has_resolver and SENT_AT_HEADER not in headers and header not in headers:
-            problem = f"has no tenant or group, because {_describe_producer(fields)}"
-            self._warn(Mistake.PACKAGE_NOT_LOADED, check, fields, problem, LOAD_THE_PACKAGE)
+            self._blame_producer(
+                Mistake.PACKAGE_NOT_LOADED, check, fields, "has no tenant or group"
+            )
         weight = headers.get(settings.fair_weight_header)
         if weight is not None and not settings.group_mode and not _is_usable_weight(weight):
             problem = f"has the {settings.fair_weight_header} {truncate_line(repr(weight))}, which is ignored"
@@ -107,10 +112,8 @@ class MessageChecker:
     def _check_backlog_limit(self, headers: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
         """Check a job whose producer has not loaded the package, in a queue with a backlog limit."""
         if headers.get(self._settings.fair_key_header) is not None:
-            problem = f"was not checked against {self._keys['max_backlog']}, because {_describe_producer(fields)}"
-            self._warn(
-                Mistake.BACKLOG_LIMIT_SKIPPED, "producers", fields, problem, LOAD_THE_PACKAGE
-            )
+            problem = f"was not checked against {self._keys['max_backlog']}"
+            self._blame_producer(Mistake.BACKLOG_LIMIT_SKIPPED, "producers", fields, problem)
 
     def _check_unused_headers(self, headers: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
         """Check for a tenant in an app without fair share, and for a group in an app without groups."""
@@ -136,10 +139,7 @@ class MessageChecker:
         priority = properties.get("priority") or 0
         if not isinstance(priority, int):
             return
-        if queue not in self._levels:
-            declared = self._app.amqp.queues.get(queue, queue)
-            self._levels[queue] = self._settings.get_priority_levels(declared)
-        if (levels := self._levels[queue]) is None:
+        if (levels := self._settings.get_priority_levels(queue)) is None:
             other = self._priorities.setdefault((queue, bisect(self._steps, priority)), priority)
             if other != priority:
                 problem = f"has priority {priority}, which queue {queue} does not tell from {other}"
@@ -147,17 +147,24 @@ class MessageChecker:
                 hint = f"Give the queue levels in {key}, or use only the priorities {self._steps}"
                 self._warn(Mistake.PRIORITY_WITHOUT_LEVELS, "priorities", fields, problem, hint)
         elif SENT_AT_PROPERTY not in properties:
-            # With x-max-priority alone, a stock producer's jobs run as they do on stock Celery.
-            is_configured = self._settings.get_priority_levels(queue) is not None
-            if is_configured and not set(range(levels)) <= set(self._steps):
-                problem = f"ignores the priority levels of queue {queue}, because {_describe_producer(fields)}"
-                self._warn(
-                    Mistake.PACKAGE_NOT_LOADED, "priorities", fields, problem, LOAD_THE_PACKAGE
-                )
+            if not set(range(levels)) <= set(self._steps):
+                problem = f"ignores the priority levels of queue {queue}"
+                self._blame_producer(Mistake.PACKAGE_NOT_LOADED, "priorities", fields, problem)
         elif priority >= levels:
             problem = f"has priority {priority}, which counts as {levels - 1}, the lowest in queue {queue}"
             hint = f"Use 0 for the most urgent jobs, and at most {levels - 1} for the others"
             self._warn(Mistake.PRIORITY_BEYOND_LEVELS, "priorities", fields, problem, hint)
+
+    def _blame_producer(
+        self, mistake: Mistake, check: CheckName, fields: Mapping[str, Any], problem: str
+    ) -> None:
+        """Warn that a job's producer lacks our settings, unless the worker has named the likely cause at its start."""
+        if not self._worker.logged_mistakes & mistake and not self._has_second_app:
+            origin = truncate_line(repr(fields.get("origin")))
+            problem += (
+                f", because its producer {origin} has not loaded celery_strategies or its settings"
+            )
+            self._warn(mistake, check, fields, problem, LOAD_THE_PACKAGE)
 
     def _warn(
         self, mistake: Mistake, check: CheckName, fields: Mapping[str, Any], problem: str, hint: str
@@ -178,11 +185,6 @@ def _get_misspellings(header: str) -> set[str]:
     dashed = header.replace("_", "-")
     camel = first + "".join(map(str.title, rest))
     return {dashed, dashed.title(), camel.lower(), camel, header.upper()} - {header}
-
-
-def _describe_producer(fields: Mapping[str, Any]) -> str:
-    origin = truncate_line(repr(fields.get("origin")))
-    return f"its producer {origin} has not loaded celery_strategies or its settings"
 
 
 # These two follow read_headers() in lua/base/_messages.lua.

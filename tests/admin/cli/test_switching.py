@@ -56,7 +56,7 @@ def test_an_empty_recording_is_an_error(command, tmp_path):
 @pytest.mark.parametrize(
     ("pool", "levels"),
     [
-        ("prefork", {"task_queue_max_priority": 10}),
+        ("prefork", {"strategies_priority_levels": 10}),
         ("threads", {"strategies_priority_levels": {"jobs": 3}}),
         ("gevent", {"strategies_priority_levels": 3}),
     ],

@@ -109,7 +109,7 @@ SETTINGS = {
         "For a task in several queues, the queue with the most workers counts."
     ),
     "task_queue_max_priority": different(
-        "With any `strategies_*` setting, it enables that many priority levels, up to 9."
+        "Producers ignore it, as on stock Celery. Workers also read the lists of those levels, as 0.2.0 used them."
     ),
     "task_publish_retry_policy": different(
         "Unless it is set, a job tries to publish until Redis is back. A refused publish is always retried."

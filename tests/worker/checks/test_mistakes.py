@@ -101,8 +101,10 @@ def test_a_priority_beyond_the_levels_is_named(app, run_jobs):
     assert "has priority 9, which counts as 2, the lowest in queue jobs" in warning
 
 
-def test_two_priorities_that_count_as_one_are_named(app, run_jobs):
-    [warning] = run_jobs(app, {}, {"priority": 2}, {"priority": 0})
+@pytest.mark.parametrize("settings", [{}, {**FAIR, "task_queue_max_priority": 9}])
+def test_two_priorities_that_count_as_one_are_named(app, run_jobs, settings):
+    [warning] = run_jobs(app, settings, {"priority": 2}, {"priority": 0})
+    assert "strategies_priority_levels" in warning
     assert "has priority 0, which queue jobs does not tell from 2" in warning
 
 
@@ -110,8 +112,7 @@ def test_two_priorities_that_count_as_one_are_named(app, run_jobs):
     ("settings", "calls"),
     [
         ({}, [{}, {"priority": 5}, {"priority": 9}]),
-        ({"task_queue_max_priority": 9}, [{"priority": 1}, {"priority": 2}]),
-        ({**LEVELS, "task_queue_max_priority": 9}, [{"priority": 7}]),
+        ({"task_queue_max_priority": 9}, [{}, {"priority": 5}]),
         (LEVELS, [{}, {"priority": 0}, {"priority": 2}]),
         (FAIR, [{}, {"headers": {"fair_key": 7, "fair_weight": 0.5}}]),
         ({"strategies_limits": {"tenants": {"*": {"to": 1}}}}, [{"headers": {"fair_key": "a"}}]),
