@@ -103,6 +103,8 @@ def check_tenant(app: Celery, stores: list[PartitionStore], target: Target) -> s
     known = running.union(*(queries.sample_tenants(store, name)[0] for store, name in queues))
     near = find_near_name(tenant, known - {tenant}, 0.6)
     hint = f"; did you mean {near}?" if near else ""
+    if "*" in tenant:
+        hint = ". A tenant's name is not a pattern, so name each tenant"
     if skipped:
         return f"{skipped}. {tenant} has no queued or running jobs in any other queue{hint}"
     return f"{tenant} has no queued or running jobs in {target.queue or 'any queue'}{hint}"

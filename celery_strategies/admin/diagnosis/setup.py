@@ -15,6 +15,7 @@ from celery_strategies.admin.formatting import format_count
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.queues import build_queue_options
+from celery_strategies.publishing.second_apps import find_second_apps
 from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings
 from celery_strategies.worker.checks.registry import Finding, register
 from celery_strategies.worker.checks.setup import find_unknown_queues
@@ -67,7 +68,7 @@ def check_queue_names(
 
 @register("fleet")
 def check_tenants(
-    _: Celery, settings: Settings, __: object, snapshot: Snapshot
+    app: Celery, settings: Settings, _: object, snapshot: Snapshot
 ) -> Iterator[Finding]:
     """Warn about waiting jobs that lack their tenant, or else if no job has ever had one."""
     queues = [queue for queue in snapshot.queues.values() if queue.has_tenants]
@@ -85,6 +86,8 @@ def check_tenants(
     starts = sum(queue.usage_counters.total.starts for queue in queues)
     if settings.fair_share and not (messages or has_any_tenant) and starts >= MIN_STARTS:
         messages = [f"fair share is on, but {format_count(starts)} started, and none had a tenant"]
+    if messages and any(find_second_apps(app, settings, is_worker=False)):
+        messages = []  # Another check names that cause, and its cure.
     return (Finding.warning("fair share", message, hint) for message in messages)
 
 

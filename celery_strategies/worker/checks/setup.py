@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,6 +13,7 @@ from celery import Celery
 
 from celery_strategies.errors import truncate_line
 from celery_strategies.publishing.routes import get_queue_name, get_routed_queues, read_routes
+from celery_strategies.publishing.second_apps import find_second_apps
 from celery_strategies.settings import Settings
 from celery_strategies.settings.loader import find_misplaced_keys, spell_key
 from celery_strategies.upstream.app import has_config_source
@@ -20,6 +21,10 @@ from celery_strategies.worker.checks.registry import Finding, register
 
 #: Short words often differ by one letter on purpose, as "us" and "uk" do. Those are not reported as typos.
 MIN_WORD_LENGTH = 4
+TENANT_PATTERN_HINT = (
+    "to limit each tenant of a kind, return Tenant(name, concurrency=1) from the tenant function. "
+    "Only * alone stands for all tenants"
+)
 
 
 @register("app")
@@ -42,6 +47,43 @@ def check_prefixes(app: Celery, *_: object) -> Iterator[Finding]:
     for key, correct in find_misplaced_keys(app.conf):
         message = f"{key} is not a setting, and has no effect"
         yield Finding.warning("setup", message, f"did you mean {correct}?")
+
+
+@register("app")
+def check_second_apps(
+    app: Celery, settings: Settings, options: Mapping[str, object]
+) -> Iterator[Finding]:
+    """Warn about another Celery object that publishes this app's tasks without its settings."""
+    is_worker = bool(options)  # Only a worker has a command line.
+    for second in find_second_apps(app, settings, is_worker=is_worker):
+        keys = ", ".join(spell_key(app.conf, name) for name in second.missing)
+        message = (
+            f"task {second.task} is published by another Celery object, {second.app.main or 'without a name'}, "
+            f"which lacks {keys}. Only the producer of a job applies those"
+        )
+        cure = "declare the tasks on this app"
+        if second.is_shared:
+            cure = "shared tasks use the app that was created last: create the other with set_as_current=False"
+        yield Finding.warning(
+            "producers", message, f"{cure}, or give both objects the same setup() and settings"
+        )
+
+
+@register("app")
+def check_patterns(app: Celery, settings: Settings, _: object) -> Iterator[Finding]:
+    """Warn about a limit for a name such as ``server:*``. That is no error, since a real name may have a star."""
+    limits = settings.limits
+    for kind, names, hint in (
+        ("tenant", limits.tenants, TENANT_PATTERN_HINT),
+        ("task", limits.tasks, "name each task, or give the tasks a @limit with the same name="),
+        ("queue", limits.queues, "name each queue"),
+    ):
+        for name in sorted(name for name in names if "*" in name):
+            key = spell_key(app.conf, "limits")
+            message = (
+                f"{key} limits only the {kind} whose name is {name}, because names are not patterns"
+            )
+            yield Finding.warning("limits", message, hint)
 
 
 @register("app")

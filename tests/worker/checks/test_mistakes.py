@@ -353,3 +353,24 @@ def test_our_options_stop_a_stock_worker(start_worker, tmp_path, option):
     assert worker.wait() == 1
     assert f"{option.partition('=')[0]} = " in worker.log()
     assert "needs `celery worker -P strategies`" in worker.log()
+
+
+@pytest.mark.parametrize(
+    ("section", "name", "cure"),
+    [
+        ("tenants", "server:*", "Tenant(name, concurrency=1)"),
+        ("tasks", "reports.*", "name each task"),
+        ("queues", "bulk-*", "name each queue"),
+    ],
+)
+def test_a_limit_for_a_pattern_is_named(app, section, name, cure):
+    app.conf.strategies_limits = {"tenants": {"*": {"to": 5}}} | {section: {name: {"to": 1}}}
+    [finding] = check_app(app)
+    assert f"whose name is {name}, because names are not patterns" in finding
+    assert cure in finding
+
+
+@pytest.mark.parametrize("line", ["pause", "set-limit --to 1"])
+def test_a_command_for_a_pattern_says_that_it_is_none(make_worker, command, line):
+    make_worker(**FAIR)
+    assert "is not a pattern" in " ".join(command(f"{line} --tenant server:*").split())
