@@ -12,8 +12,8 @@ from typing import Any
 
 from tests.support.worker import PYTHONPATH, ROOT, project_environment
 
-#: The commit of release 0.1.0.
-RELEASE = "86d19918"
+#: The commit of release 0.2.0.
+RELEASE = "6b03536a"
 PROJECT = "tests.system.layouts.release_project"
 
 

@@ -24,9 +24,12 @@ from celery_strategies import (
     unique,
 )
 from celery_strategies.contrib.topics import EventBus
+from celery_strategies.settings import models
 from tests.support.project import app, write
 from tests.support.waiting import sleep
 
+# The one exception to the documented names. An explicit lease would be final, and the default takes too long.
+models.DEFAULT_LEASE = models.DEFAULT_SHORT_LEASE = 3
 if not app.conf.get("strategies_group_mode"):
     setup(app)
 bus = EventBus(app)

@@ -146,6 +146,8 @@ def test_an_operators_changes_hold(first, second, log):
 def test_calls_merge_with_the_other_builds_jobs(first, second, log):
     assert first("[send('unique', 'single'), send('d1', 'debounced')]") == ["unique", "d1"]
     assert second("send('unique', 'single', task_id='equal')") == "unique"
+    scoped = "send('scoped', 'single', task_id='%s', queue='eu', headers={'account': 7}, user=1)"
+    assert first(scoped % "own") == second(scoped % "equal") == "own"
     assert second("send('d2', 'debounced')") == "d1"
     second.start_worker()
     assert sorted(log.wait(2)) == ["d2", "unique"]
@@ -182,6 +184,29 @@ def test_a_killed_workers_permit_holds_until_its_job_is_recovered(first, second,
     )
 
 
+def test_a_job_that_one_build_has_held_back_is_requeued_by_the_other(first, second, log):
+    """Only today's code holds the job back. Whichever worker is there at the end of the grace period recovers it."""
+    today = first if first.folder == ROOT else second
+    doomed = first.start_worker(strategies_lease=None, strategies_lost_job_grace=10)
+    first("send('a1', 'limited', 3)")
+    log.wait(1)
+    doomed.crash()
+    finder = today.start_worker(queues="other")
+    finder.wait_for_line("jobs that may still be running: 1")
+    assert finder.end() == 0
+    wait_for_states(second, a1="running")
+    second.start_worker()
+    assert log.wait(3, timeout=60) == ["a1", "a1", "a1 done"]
+    assert second("client.repair()") == []
+
+
+def test_jobs_with_a_queues_max_priority_run_on_the_other_build(first, second, app, log):
+    app.conf.task_queue_max_priority = 10
+    first("[send(str(priority), priority=priority) for priority in (None, *range(10))]")
+    second.start_worker()
+    assert sorted(log.wait(11)) == [*"0123456789", "None"]
+
+
 @pytest.mark.parametrize(
     "settings",
     [
@@ -203,15 +228,13 @@ def test_ordered_jobs_keep_their_order_from_one_build_to_the_other(
     assert log.wait(42) == [f"{number}{end}" for number in range(21) for end in ("", " done")]
 
 
-def test_the_release_reads_and_drains_what_todays_code_has_stored(redis, tmp_path, pytestconfig):
+def test_the_release_reads_and_drains_what_todays_code_has_stored(redis, tmp_path):
     """Run the release's own tests of its sample, on today's sample."""
     folder = extract_release(tmp_path)
     sample = folder / "tests/system/layouts/samples/2.json"
     sample.write_text(json.dumps(create_sample(redis)))
-    # The release turns warnings into errors, and has no filter for those that billiard 4.2.1 raises on this Python.
-    filters = "filterwarnings=" + "\n".join(pytestconfig.getini("filterwarnings"))
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-o", filters, "tests/system/layouts/test_samples.py"],
+        [sys.executable, "-m", "pytest", "tests/system/layouts/test_samples.py"],
         cwd=folder,
         env={**project_environment(redis.url, {}), "PYTHONPATH": str(folder)},
         capture_output=True,
