@@ -54,7 +54,7 @@ def test_the_worker_and_doctor_name_the_other_object(
     second += "; second.conf.task_default_queue = 'jobs'"
     (tmp_path / "two.py").write_text(f"{HEAD}second = {second}\n{task}")
     run("-c", "from two import job; [job.delay() for _ in range(4)]")
-    worker = start_worker(project="two", pool="solo")
+    worker = start_worker(project="two", pool="solo", strategies_silenced_checks=["persistence"])
     worker.wait_for_line("succeeded in", 4)
     assert worker.end() == 0
     [warning] = [line for line in worker.log().splitlines() if "System check (" in line]
