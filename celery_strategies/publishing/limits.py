@@ -145,6 +145,14 @@ def limits_concurrency[Target](
     return _build_decorator("limits_concurrency", {"to": to}, key, group, duration)
 
 
+class JobLimitError(LimitError):
+    """An error whose message may quote a job's arguments. Its *summary* does not."""
+
+    def __init__(self, message: str, summary: str = "") -> None:
+        super().__init__(message)
+        self.summary = summary
+
+
 def get_job_limits(
     task: Task,
     configured: LimitSettings,
@@ -172,9 +180,10 @@ def get_job_limits(
             part = "cost"
             cost = _get_cost(declaration, args, kwargs)
         except Exception as error:
-            reason = truncate_line(repr(error))
-            message = f"limit {name}: cannot compute the {part} for task {task.name}: {reason}"
-            raise LimitError(message) from error
+            problem = f"limit {name}: cannot compute the {part} for task {task.name}"
+            raise JobLimitError(
+                f"{problem}: {truncate_line(repr(error))}", f"{problem}: {type(error).__name__}"
+            ) from error
         rule = _configure(declaration.rule, configured.tasks.get(name))
         period_ms = configured.periods_ms.get(name, declaration.period_ms)
         job_limit = TaskLimit(
@@ -193,9 +202,13 @@ def get_job_limits(
 def _check_cost(job_limit: TaskLimit, cost: float) -> None:
     """Raise LimitError for a cost whose debt would close a rate to all other jobs for too long."""
     if cost > job_limit.max_cost:
-        raise LimitError(
-            f"limit {job_limit.name}: the cost {cost:,.15g} is out of proportion to the rate. "
-            f"One job may cost at most {job_limit.max_cost:,.15g}: split the job, or raise the declared rate or burst"
+        cure = (
+            f"One job may cost at most {job_limit.max_cost:,.15g}: "
+            "split the job, or raise the declared rate or burst"
+        )
+        raise JobLimitError(
+            f"limit {job_limit.name}: the cost {cost:,.15g} is out of proportion to the rate. {cure}",
+            f"the job's cost is out of proportion to a rate. {cure}",
         )
 
 

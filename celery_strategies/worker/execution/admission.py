@@ -37,7 +37,8 @@ from celery_strategies.consumer.outcomes import (
     Throttled,
     postpone,
 )
-from celery_strategies.errors import LimitError, truncate_line
+from celery_strategies.errors import LimitError
+from celery_strategies.publishing.limits import JobLimitError
 from celery_strategies.publishing.tenant import parse_tenant_name
 from celery_strategies.settings import LimitRule
 from celery_strategies.worker.execution.delivery import TaskDelivery
@@ -139,10 +140,9 @@ def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | N
                 args, kwargs, tenant and normalize_tenant(tenant)
             )
         except LimitError as error:
-            reason = str(error)
-            if (cause := error.__cause__) and may_be_hidden(delivery.message):
-                reason = reason.replace(truncate_line(repr(cause)), type(cause).__name__)
-            return Aborted(reason, FailureCause.ERROR)
+            if isinstance(error, JobLimitError) and may_be_hidden(delivery.message):
+                return Aborted(error.summary, FailureCause.ERROR)
+            return Aborted(str(error), FailureCause.ERROR)
     limits = [*_get_pause(delivery, call), *delivery.terms.limits, *delivery.terms.extra_limits]
     # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
     is_needed = limits or delivery.reservation.throttled_by or delivery.terms.resumes

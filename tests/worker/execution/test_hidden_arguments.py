@@ -378,6 +378,17 @@ def test_the_error_of_a_limits_key_has_no_argument(app, redis, client, make_work
     assert job.failure.reason.endswith(f"cannot compute the key for task {call.name}: KeyError")
 
 
+def test_the_error_of_too_high_a_cost_has_no_key(app, redis, client, make_worker):
+    @app.task(shared=False)
+    @limit(rate="1/s", key=lambda token: token, cost=lambda _: 10**9)
+    def call(token): ...
+
+    call.apply_async([SECRET], **HIDE)
+    make_worker().drain()
+    job = assert_kept_without_arguments(client, redis, "StrategiesError")
+    assert "out of proportion" in job.failure.reason
+
+
 KWARGS = {"password": "süß", "rows": [(1, 2)], "day": date(2030, 1, 31)}
 
 
