@@ -7,7 +7,7 @@ texts also go into a header, which every retry keeps, even on a stock worker. ``
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import wraps
 from itertools import accumulate
@@ -61,22 +61,44 @@ def wrap_chain_run(run: Callable[..., object]) -> Callable[..., object]:
     """Return a ``run`` with which a text for a whole chain hides each step. Celery gives it only to the first."""
 
     @wraps(run)
-    def run_chain(chain: Any, /, *args: object, **options: object) -> object:
-        if given := [name for name in TEXT_OPTIONS if options.get(name) is not None]:
-            chain = chain.clone()  # The caller may use the steps again.
-            hide_canvas(chain.tasks, given)
-        return run(chain, *args, **options)
+    def run_chain(
+        chain: Any, /, args: Any = None, kwargs: Any = None, *rest: object, **options: object
+    ) -> object:
+        if texts := find_given_texts(args or (), kwargs or {}, options):
+            chain = _copy_signature(chain)
+            chain.tasks = copy_hidden(chain.tasks, texts)
+        return run(chain, args, kwargs, *rest, **options)
 
     return run_chain
 
 
-def hide_canvas(canvas: object, names: Iterable[str] = TEXT_OPTIONS) -> None:
-    """Give each job in some signatures the text options that it lacks."""
-    for signature in find_signatures(canvas):
-        # A dict among the arguments may just have the key "task". A canvas would pass its options on to later steps.
-        if "subtask_type" in signature and signature["subtask_type"] not in CANVAS_TYPES:
-            options = signature["options"]
-            options.update({name: HIDDEN for name in names if options.get(name) is None})
+def copy_hidden(canvas: Any, names: Collection[str] = TEXT_OPTIONS) -> Any:
+    """Copy a signature, or a list of them, giving each job the text options that it lacks."""
+    if not isinstance(canvas, dict):
+        return [copy_hidden(each, names) for each in canvas]
+    copy = _copy_signature(canvas)
+    parts = [(copy["options"], "link"), (copy["options"], "link_error")]
+    if copy.get("subtask_type") in CANVAS_TYPES:
+        # Not the canvas's own options, which Celery would pass on to the steps that it attaches later.
+        parts += ((copy["kwargs"], name) for name in ("tasks", "header", "body"))
+    else:
+        options = copy["options"]
+        options.update({name: HIDDEN for name in names if options.get(name) is None})
+    for fields, name in parts:
+        if fields.get(name):
+            fields[name] = copy_hidden(fields[name], names)
+    return copy
+
+
+def _copy_signature(signature: Any) -> Any:
+    """Return a copy with options and keywords of its own. ``clone`` would drop some attributes of a canvas."""
+    copy: Any = dict.__new__(type(signature))
+    copy.update(
+        signature, **{name: {**(signature.get(name) or {})} for name in ("options", "kwargs")}
+    )
+    if type(signature) is not dict:
+        vars(copy).update(vars(signature))
+    return copy
 
 
 def _show_texts(message: Any, texts: Mapping[str, str]) -> None:
@@ -105,17 +127,25 @@ def asks_to_keep(headers: Mapping[str, object]) -> bool:
 def find_hidden_texts(args: Any, kwargs: Any, options: Mapping[str, Any]) -> dict[str, str]:
     """Return the texts that hide a call's arguments, by their option.
 
-    A text that is the ``repr`` or the JSON of its arguments hides nothing: apps pass one to get more than Celery shows.
     A signature among the arguments hides them if it hides its own, as a chord's body does in the job that polls for it.
     """
-    texts = {}
+    texts = find_given_texts(args, kwargs, options) if args or kwargs else {}
     for option, value in zip(TEXT_OPTIONS, (args, kwargs), strict=True):
-        if (text := options.get(option)) is not None:
-            if (args or kwargs) and not _is_text_of(text, value):
-                texts[option] = str(text)
-        elif value and _has_hidden_signature(value):
+        if value and options.get(option) is None and _has_hidden_signature(value):
             texts[option] = HIDDEN
     return texts
+
+
+def find_given_texts(args: Any, kwargs: Any, options: Mapping[str, Any]) -> dict[str, str]:
+    """Return those of the caller's texts that hide something, by their option.
+
+    A text that is the ``repr`` or the JSON of its arguments hides nothing: apps pass one to get more than Celery shows.
+    """
+    return {
+        option: str(text)
+        for option, value in zip(TEXT_OPTIONS, (args, kwargs), strict=True)
+        if (text := options.get(option)) is not None and not _is_text_of(text, value)
+    }
 
 
 def _has_hidden_signature(arguments: Any) -> bool:
@@ -129,11 +159,10 @@ def _has_hidden_signature(arguments: Any) -> bool:
 
 def find_signature_texts(signature: Mapping[str, Any]) -> dict[str, str]:
     """Return the texts that a signature has to hide its own arguments."""
-    options = signature.get("options")
-    if not isinstance(options, dict) or all(options.get(name) is None for name in TEXT_OPTIONS):
-        return {}
-    texts = find_hidden_texts(signature.get("args") or (), signature.get("kwargs") or {}, options)
-    return {option: text for option, text in texts.items() if options.get(option) is not None}
+    args, kwargs, options = map(signature.get, ("args", "kwargs", "options"))
+    if isinstance(options, dict) and (args or kwargs):
+        return find_given_texts(args or (), kwargs or {}, options)
+    return {}
 
 
 def find_signatures(payload: Any) -> Iterator[dict[str, Any]]:
@@ -159,6 +188,8 @@ def walk(payload: Any) -> Iterator[Any]:
 
 def _is_text_of(text: object, value: Any) -> bool:
     """Return whether a text is the ``repr`` or the JSON of a call's ``args`` or ``kwargs``."""
+    if not isinstance(value, dict | list | tuple):  # Reading an iterator would use it up.
+        return False
     # Apps also hide arguments because they are huge, so the cheapest test comes first.
     shown = str(text)
     lengths = (len(part) if type(part) is str else 1 for part in walk(value))

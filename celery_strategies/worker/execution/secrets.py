@@ -16,6 +16,7 @@ from celery_strategies.publishing.hidden_arguments import (
     HIDDEN,
     TEXT_OPTIONS,
     asks_to_keep,
+    find_given_texts,
     find_hidden_texts,
     find_signature_texts,
     find_signatures,
@@ -56,7 +57,8 @@ class Secrets:
 
     def note_retry(self, args: Any, kwargs: Any, options: Mapping[str, Any]) -> None:
         """Count the job as hidden if the *options* of ``Task.retry()`` hide the retry's arguments."""
-        self.texts = find_hidden_texts(args, kwargs, options) | self.texts
+        if args or kwargs:
+            self.texts = find_given_texts(args, kwargs, options) | self.texts
 
     def get_retry_headers(self, args: object, kwargs: object) -> dict[str, object]:
         """Return the mark for a retry. That hides all of its arguments, since it may have moved one to ``kwargs``."""

@@ -12,13 +12,13 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any
 
-from celery import Task
+from celery import Signature, Task
 from celery.exceptions import Ignore, MaxRetriesExceededError
 from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
 
 from celery_strategies.consumer.features import get_features
-from celery_strategies.publishing.hidden_arguments import HIDDEN, hide_canvas
+from celery_strategies.publishing.hidden_arguments import HIDDEN, copy_hidden
 from celery_strategies.publishing.wrappers import has_own_call
 from celery_strategies.worker.execution.current import get_current_delivery
 from celery_strategies.worker.execution.delivery import TaskDelivery
@@ -125,10 +125,14 @@ def select_arguments(
 def _hide_replacement(replace: Callable[..., object]) -> Callable[..., object]:
     """Return a ``Task.replace`` that passes a job's hiding on. By ``on_replace``, Celery has added the later steps."""
 
+    def hide(value: object) -> object:
+        return copy_hidden(value) if isinstance(value, Signature) else value
+
     def replace_hidden(*args: object, **kwargs: object) -> object:
         job = get_current_delivery()
         if isinstance(job, TaskDelivery) and job.contents.secrets.is_hidden:
-            hide_canvas((args, kwargs))
+            args = tuple(map(hide, args))
+            kwargs = {name: hide(value) for name, value in kwargs.items()}
         return replace(*args, **kwargs)
 
     return replace_hidden

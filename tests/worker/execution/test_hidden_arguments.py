@@ -231,10 +231,32 @@ def test_a_text_for_a_whole_canvas_hides_each_step(
     assert (SECRET in failed, find_secret(redis)) == (False, [])
 
 
-def test_the_steps_of_a_hidden_chain_can_be_used_again(app, client):
-    first, second = (app.tasks["work"].si(name) for name in "ab")
-    chain(first, second).apply_async(argsrepr="(secret)")
-    assert not client.get_job(second.delay().id).has_hidden_arguments
+def test_hiding_a_chain_leaves_its_signatures_as_they_were(app):
+    first, member, other, callback = steps = [app.tasks["work"].si(name) for name in "abcd"]
+    first.link(callback)
+    chain(first, group(member, other)).apply_async(argsrepr="(secret)")
+    assert not any("argsrepr" in step.options for step in steps)
+
+
+def test_a_chains_text_that_shows_its_arguments_hides_nothing(app, client, make_worker):
+    steps = app.tasks["work"].s() | app.tasks["fail"].si("b").set(task_id="b")
+    steps.apply_async(("a",), argsrepr=repr(("a",)), kwargsrepr="{}")
+    make_worker().drain()
+    assert client.retry("b").changed == 1
+
+
+@pytest.mark.parametrize("text", [{}, {"argsrepr": "(secret)"}])
+def test_a_retry_gets_the_arguments_of_an_iterator(app, make_worker, text):
+    @app.task(bind=True, shared=False)
+    def convert(task, *values):
+        runs.append(values)
+        if not task.request.retries:
+            raise task.retry(map(str, values), countdown=0, **text)
+
+    runs = []
+    convert.delay(1, 2)
+    make_worker().drain()
+    assert runs == [(1, 2), ("1", "2")]
 
 
 def test_a_stock_workers_retry_stays_hidden_also_in_the_history(
