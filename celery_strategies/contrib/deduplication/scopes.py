@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from celery import Task
+from celery.utils.nodenames import anon_nodename
 from kombu.utils.encoding import safe_repr
 
 from celery_strategies.broker.constants import (
@@ -34,14 +35,16 @@ OWN_NAMES = (
     *(IN_DOUBT_HEADER, INHERITED_HEADER, SENT_AT_HEADER, UNRESOLVED_HEADER),
     *(SENT_AT_PROPERTY, PARTITION_KEY_PROPERTY),
 )
-#: The headers that Celery gives to a message, except ``lang``: an app may put a user's language there.
+#: The headers that Celery gives to a message. :func:`select_scope` has three more, whose names an app may use too.
 CELERY_HEADERS = frozenset(
     (
-        *("task", "id", "shadow", "eta", "expires", "group", "group_index", "retries", "timelimit"),
-        *("root_id", "parent_id", "argsrepr", "kwargsrepr", "origin", "ignore_result"),
+        *("task", "id", "shadow", "eta", "expires", "group_index", "retries", "timelimit"),
+        *("root_id", "parent_id", "argsrepr", "kwargsrepr", "ignore_result"),
         *("replaced_task_nesting", "stamped_headers", "stamps"),
     )
 )
+#: The properties in which a signal leaves the time of publication, as Judoscale's does.
+TIME_PROPERTIES = ("published_at", "timestamp")
 #: Matches whole names in lowercase, with hyphens for underscores. A ``pull_request_id`` is the app's data.
 ORIGIN_NAME = re.compile(
     r"""
@@ -80,16 +83,19 @@ def select_scope(
         if options.get(name) not in (None, getattr(task, name, None))
     }
     stamps = {name: options.get(name) for name in options.get("stamped_headers") or ()}
+    origin = options.get("origin") or anon_nodename()
+    unchanged = (("lang", "py"), ("group", options.get("group_id")), ("origin", origin))
+    properties = {name: value for name, value in published.items() if name not in TIME_PROPERTIES}
     headers = {
         name: value
         for name, value in published["headers"].items()
-        if name in passed_headers or not (name in CELERY_HEADERS or (name, value) == ("lang", "py"))
+        if name in passed_headers or not (name in CELERY_HEADERS or (name, value) in unchanged)
     }
     values = {
         **changed,
         **stamps,
         **(published["headers"].get("stamps") or {}),
-        **select_custom_options({**published, **options}),
+        **select_custom_options({**properties, **options}),
         "headers": headers,
     }
     return _drop_origin(values, (*tenant_headers, *OWN_NAMES))

@@ -124,6 +124,8 @@ def on_publish(monkeypatch):
 PLACES = {
     "header account": lambda name, headers, **_: headers.update(account=name),
     "header lang": lambda name, headers, **_: headers.update(lang=name),
+    "header group": lambda name, headers, **_: headers.update(group=name),
+    "header origin": lambda name, headers, **_: headers.update(origin=name),
     "header headers": lambda name, headers, **_: headers.update(headers={"account": name}),
     "keyword account_name": lambda name, body, **_: (
         body["kwargs"] if isinstance(body, dict) else body[1]
@@ -156,6 +158,12 @@ def test_what_a_signal_adds_counts_in_protocol_1_and_in_a_batch(app, declare, on
     assert acme.id == same.id != bolt.id
 
 
+def test_a_property_with_the_time_of_publication_does_not_count(declare, on_publish):
+    on_publish(lambda properties, **_: properties.update(published_at=time.time()))
+    sync = declare(unique())
+    assert call(sync) == call(sync)
+
+
 def test_a_key_function_replaces_what_a_signal_adds(declare, on_publish, caplog):
     on_publish(lambda headers, **_: headers.update(visit=headers["id"]))
     sync = declare(unique(key=lambda account: account))
@@ -164,7 +172,7 @@ def test_a_key_function_replaces_what_a_signal_adds(declare, on_publish, caplog)
 
 def test_each_header_that_celery_adds_is_known(app, declare):
     headers = app.amqp.as_task_v2("id", "sync").headers
-    assert headers.keys() - scopes.CELERY_HEADERS == {"lang"}
+    assert headers.keys() - scopes.CELERY_HEADERS == {"lang", "group", "origin"}
 
 
 @pytest.mark.parametrize("key", [None, lambda account: account], ids=["arguments", "key"])
