@@ -120,6 +120,7 @@ class Delivery:
         if time.monotonic() > self.slot.reserved_after + self.context.settings.short_lease / 2:
             tag = self.reservation.tag
             stored = self.slot.call_with_retry(lambda store: store.get_reservation(tag))
+            # A missing reservation proves nothing: if Redis has lost data, this is the only copy.
             if stored and stored.is_detached:
                 return Requeued(RequeueReason.NOT_STARTED)
         return None

@@ -12,7 +12,7 @@ from kombu import Exchange, Queue
 
 from celery_strategies import Backoff, debounce, unique
 from celery_strategies.admin import Client, JobSelector
-from celery_strategies.broker.models import RequeueReason
+from celery_strategies.broker.models import QueueSpec, RequeueReason, WorkerInfo
 from celery_strategies.contrib.deduplication import scopes
 from celery_strategies.publishing.batch import publish_batch
 from tests.contrib.deduplication import test_publishing as fixtures
@@ -357,3 +357,17 @@ def test_the_job_of_a_missing_worker_takes_its_key_again_if_that_is_free(
         assert client.get_job(first).state.value == "waiting"
     assert call(report) == (second or first)
     killed._jobs.clear()
+
+
+def test_a_detached_job_takes_its_key_along_to_kombus_list(declare, clock, store, redis):
+    sync, info = (
+        declare(unique(until="end")),
+        WorkerInfo("away", lost_job_grace=9, may_be_silent=True),
+    )
+    first = call(sync)
+    store.heartbeat("away", info)
+    tag = store.fetch("away", 0, [QueueSpec("jobs")]).tag
+    clock.advance(info.lease)
+    assert store.unregister("away", only_if_stale=True) == (0, 0)
+    store.requeue(tag, RequeueReason.NOT_STARTED)
+    assert (call(sync), redis.client.llen("jobs")) == (first, 1)

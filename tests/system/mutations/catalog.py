@@ -65,7 +65,7 @@ MUTATIONS = {
         "broker/lua/delivery/_settlement.lua", "isolated = reservation.isolated,"
     ),
     "requeued-job-lacks-its-key": Mutation(
-        "contrib/deduplication/lua/_unique.lua", "if reservation.freed_key then", "if false then"
+        "contrib/deduplication/lua/_unique.lua", "if hash and not reservation.cancelled", "if false"
     ),
     "lock-owner-beats-slowly": Mutation(
         "broker/lua/workers/_registration.lua", "if #single_active > 0 then", "if false then"

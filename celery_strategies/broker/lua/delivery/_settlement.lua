@@ -147,6 +147,7 @@ end
 -- Put a reserved job before the backlog of its tenant and priority. Unless `keep_charge` is set, refund the tenant's
 -- turn. The caller must still release the reservation.
 function settlement.requeue_front(reservation, job, keep_charge)
+  hooks.notify('on_requeuing', reservation)
   if settlement.hand_over(job) or settlement.suspend(reservation, job) then
     return
   end

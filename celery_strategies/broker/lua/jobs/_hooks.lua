@@ -3,6 +3,7 @@
 --
 -- An event is a function of the feature's module. Its first argument is the job's record, or its reservation:
 --   on_reserved(job, reservation)    a fetch is about to store the reservation
+--   on_requeuing(reservation)        the job is about to return to the front, which may delete its record
 --   on_released(reservation)         the reservation ends. The job waits again, unless it has ended.
 --   on_detached(reservation)         the job must hold up no other, although it may still run, or wait again
 --   on_ended(reservation, is_kept)   the job will not wait again. If it `is_kept`, an operator may retry it.

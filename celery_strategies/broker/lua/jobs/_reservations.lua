@@ -24,7 +24,7 @@
 --   has_checkpoint true if the job would resume, and not start over; see _permits.lua
 --   waits          see _permits.lua
 --   charged_at     when the job has last used a turn to keep its slot (ms); see _preemption.lua
---   suspect, isolated   see admit_suspect.lua
+--   suspect, isolated   see admit_suspect.lua. A detached job is also isolated if it ran alone.
 --   cancelled      as in the record, so that ending a reservation need not read that
 --   has_successor  see check_cancelled.lua
 -- Until the job is acked early, the worker's hash also has a field that is named by the delivery tag.

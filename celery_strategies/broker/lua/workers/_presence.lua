@@ -49,7 +49,7 @@ end
 function presence.get_deadline(worker_id)
   local key = keys.worker(worker_id)
   local is_registered, registration = unpack(call('HMGET', key, 'registered', 'registration'))
-  -- Once a recovery has begun, the worker has lost its jobs.
+  -- Once a recovery has begun, the worker has lost its permits.
   local own = is_registered and (commands.decode(registration, key) or {}).presence
   local deadline = own and (tonumber(call('ZSCORE', keys.workers, worker_id)) or 0) + own.patience_ms
   if deadline and clock.now_ms < deadline and presence.is_subscribed(own.channel) then

@@ -201,19 +201,18 @@ function unique.on_detached(reservation)
   end
 end
 
--- Let a detached job that waits again take its key back, if that is free.
-local function take_back(reservation)
-  local hash = keys.unique((unique.parse(reservation.unique)))
-  local job = jobs.get(reservation.job)
-  if job and jobs.is_waiting(job) and not job.cancelled and call('EXISTS', hash) == 0 then
+-- Let a detached job that is to wait again take its key back, if that is free.
+function unique.on_requeuing(reservation)
+  local hash = reservation.freed_key and keys.unique((unique.parse(reservation.unique)))
+  if hash and not reservation.cancelled and call('EXISTS', hash) == 0 then
     call('HSET', hash, unpack(reservation.freed_key))
   end
 end
 
 -- Note that a reservation is about to end, and that its job waits again unless unique.on_ended() has been called.
 function unique.on_released(reservation)
-  if reservation.freed_key then
-    take_back(reservation)
+  if reservation.freed_key and jobs.is_waiting(jobs.get(reservation.job) or {}) then
+    unique.on_requeuing(reservation)
   end
   local key = unique.find(reservation.unique)
   local job = key and jobs.get(reservation.job)
