@@ -17,6 +17,7 @@ from celery_strategies.admin.formatting import (
     format_outlook,
     format_pause,
     format_progress,
+    format_recovery_time,
     format_time,
 )
 from celery_strategies.admin.jobs.custom_states import read_stored_states
@@ -282,23 +283,23 @@ def _describe_reservation(snapshot: Snapshot, tag: DeliveryTag | None) -> str:
         return "is reserved by a stock worker"
     worker = next((worker for worker in snapshot.workers if worker.id == tag.worker_id), None)
     if worker and not worker.is_alive:
-        return _describe_absent_worker(worker, tag, snapshot.now)
+        return _describe_absent_worker(snapshot, worker, tag)
     run_time = format_duration(snapshot.now - tag.fetched_at_us / 1_000_000)
     return f"has been running on {worker.name if worker else tag.worker_id} for {run_time}"
 
 
-def _describe_absent_worker(worker: RegisteredWorker, tag: DeliveryTag, now: float) -> str:
+def _describe_absent_worker(snapshot: Snapshot, worker: RegisteredWorker, tag: DeliveryTag) -> str:
     """Describe what happens to a job of a worker whose lease has expired."""
-    age = format_age(worker.last_heartbeat, now)
+    age = format_age(worker.last_heartbeat, snapshot.now)
     absence = "been silent" if worker.silent_until else "sent no heartbeat"
     description = f"may still be running on {worker.name}, which has {absence} for {age}"
     job = next((job for job in worker.running_jobs if job.delivery_tag == tag), None)
     if job is None:  # It was fetched after the snapshot, so its worker is back.
         return description
-    delay = format_duration(worker.get_time_until_recovery(job, now), 0)
+    delay = format_recovery_time(snapshot, worker, job)
     if job.is_acked:
         return (
             f"{description}. The job was acknowledged when it started, so it is kept as failed unless the worker "
-            f"returns within about {delay} (see strategies_lost_job_grace)"
+            f"returns {delay} (see strategies_lost_job_grace)"
         )
-    return f"{description}. Unless the worker returns, a live one requeues the job within about {delay}"
+    return f"{description}. Unless the worker returns, a live one requeues the job {delay}"

@@ -20,6 +20,7 @@ from celery_strategies.broker.models.messages import get_section
 from celery_strategies.broker.operations.audit import AuditEntry
 from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.operations.limits import Limit
+from celery_strategies.broker.operations.workers import RegisteredWorker, RunningJob
 from celery_strategies.errors import truncate_line
 from celery_strategies.utils import MAX_LISTED_NAMES as MAX_LISTED_NAMES
 from celery_strategies.utils import SECONDS_PER_UNIT
@@ -189,6 +190,17 @@ def _format_keywords(items: str) -> str:
         return f"{token['key']}=" if token["key"] and depth == 0 else token[0]
 
     return _REPR_TOKEN.sub(convert, items)
+
+
+def format_recovery_time(snapshot: Snapshot, worker: RegisteredWorker, job: RunningJob) -> str:
+    """Say by when a job of a worker without a lease is requeued or fails, as in ``within about 4 min``."""
+    seconds = worker.get_time_until_recovery(job, snapshot.now)
+    if snapshot.has_live_peer(worker):
+        return f"within about {format_duration(seconds, 0)}"
+    # A worker that has just started gives the others one lease before it recovers their jobs.
+    return (
+        f"within about {format_duration(max(seconds, worker.lease), 0)} of the next worker's start"
+    )
 
 
 def format_pause(until: float) -> str:

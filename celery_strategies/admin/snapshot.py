@@ -629,6 +629,10 @@ class Snapshot:
             ),
         )
 
+    def has_live_peer(self, worker: RegisteredWorker) -> bool:
+        """Return whether a live worker can recover a dead one. On a cluster, it must be in the same partition."""
+        return any(other.is_alive for other in self.parts[self.get_partition_name(worker)].workers)
+
     def count_ready_jobs(self, queue: Queue, *, only_seen: bool = False) -> int:
         """Return how many jobs could start now, given enough slots. This is the signal for autoscaling.
 

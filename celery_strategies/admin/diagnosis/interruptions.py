@@ -17,6 +17,7 @@ from celery_strategies.admin.formatting import (
     format_duration,
     format_names,
     format_pause,
+    format_recovery_time,
     format_subjects,
     format_tenant,
 )
@@ -93,9 +94,8 @@ def check_workers(snapshot: Snapshot) -> Iterator[Finding]:
         message, jobs = _describe_absence(dead, snapshot.now)
         hint = "read the logs of the worker and of its machine, and start it again if it is not replaced"
         if jobs:
-            has_live_peer = all(_has_live_peer(snapshot, worker) for worker in dead)
-            message += f". {_describe_fate(dead, snapshot.now, has_live_peer=has_live_peer)}"
-            if not has_live_peer:
+            message += f". {_describe_fate(snapshot, dead)}"
+            if not all(map(snapshot.has_live_peer, dead)):
                 hint = "start a worker with -P strategies, or for stock workers run `celery strategies rollback`"
         yield Finding.warning("dead worker", message, hint).affecting(jobs)
 
@@ -110,32 +110,19 @@ def _describe_absence(workers: list[RegisteredWorker], now: float) -> tuple[str,
     return f"{names} have sent no heartbeat for at least {age}, and hold {format_count(jobs)}", jobs
 
 
-def _has_live_peer(snapshot: Snapshot, worker: RegisteredWorker) -> bool:
-    """Return whether a live worker can recover a dead one. On a cluster, it must be in the same partition."""
-    part = snapshot.parts[snapshot.get_partition_name(worker)]
-    return any(other.is_alive for other in part.workers)
-
-
-def _describe_fate(dead: list[RegisteredWorker], now: float, *, has_live_peer: bool) -> str:
+def _describe_fate(snapshot: Snapshot, dead: list[RegisteredWorker]) -> str:
     """Say what will become of the jobs of dead workers, and by when."""
     jobs = [(worker, job) for worker in dead for job in worker.running_jobs]
-    # A worker that has just started gives the others one lease before it recovers their jobs.
-    soonest = 0 if has_live_peer else max(worker.lease for worker in dead)
-    since = "" if has_live_peer else " of the next worker's start"
-    sentences: list[str] = []
-    for is_acked, fate in ((False, "will be requeued"), (True, "without acks_late will fail")):
-        counts = Counter(
-            format_duration(seconds, 0)
-            for seconds in sorted(
-                max(soonest, worker.get_time_until_recovery(job, now))
-                for worker, job in jobs
-                if job.is_acked == is_acked
-            )
-        )
-        sentences += (
-            f"{count:,} {fate} within about {delay}{since}" for delay, count in counts.items()
-        )
-    sentences.append("If the worker was only cut off and returns by then, its jobs end as usual")
+    jobs.sort(
+        key=lambda pair: (pair[1].is_acked, pair[0].get_time_until_recovery(pair[1], snapshot.now))
+    )
+    fates = Counter(
+        ("without acks_late will fail " if job.is_acked else "will be requeued ")
+        + format_recovery_time(snapshot, worker, job)
+        for worker, job in jobs
+    )
+    sentences = [f"{count:,} {fate}" for fate, count in fates.items()]
+    sentences.append("If the worker was only cut off and reconnects by then, its jobs end as usual")
     if any(job.is_acked for _, job in jobs):
         sentences.append("You can retry a job once it has failed")
     return ". ".join(sentences)

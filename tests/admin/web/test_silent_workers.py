@@ -57,3 +57,13 @@ def test_the_pages_say_so(workers, client):
     assert "keep their locks and permits for up to 4 min more" in client.read(
         f"worker?name={silent.name}"
     )
+
+
+def test_the_page_of_a_dead_worker_has_the_deadline(workers, clock, client):
+    killed, other = workers
+    killed.die()
+    other.run_for(clock, 10)
+    assert "its jobs are requeued or fail in about 4 min" in client.read(
+        f"worker?name={killed.name}"
+    )
+    killed._jobs.clear()
