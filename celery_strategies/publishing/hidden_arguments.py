@@ -14,6 +14,7 @@ from itertools import accumulate
 from typing import Any
 
 from celery import Celery
+from celery.utils.saferepr import saferepr
 
 from celery_strategies.broker.constants import HIDDEN_HEADER
 from celery_strategies.upstream.app import TaskSender, get_registered_task
@@ -130,8 +131,10 @@ def find_hidden_texts(args: Any, kwargs: Any, options: Mapping[str, Any]) -> dic
     A signature among the arguments hides them if it hides its own, as a chord's body does in the job that polls for it.
     """
     texts = find_given_texts(args, kwargs, options) if args or kwargs else {}
+    # A text for nothing is meant for the rest. Celery's map and chunks have their values in ``kwargs``.
+    hides_rest = texts and not (args and kwargs)
     for option, value in zip(TEXT_OPTIONS, (args, kwargs), strict=True):
-        if value and options.get(option) is None and _has_hidden_signature(value):
+        if value and options.get(option) is None and (hides_rest or _has_hidden_signature(value)):
             texts[option] = HIDDEN
     return texts
 
@@ -199,7 +202,7 @@ def _is_text_of(text: object, value: Any) -> bool:
     with suppress(Exception):
         # A tuple of arguments is a list once it has been in a message.
         forms = [value] if isinstance(value, dict) else [tuple(value), list(value)]
-        return shown in map(repr, forms) or json.loads(shown) == json.loads(
-            json.dumps(value, default=str)
-        )
+        # Apps pass on the text that Celery has built, to keep a caller's own text in a retry.
+        is_repr = any(shown == write(form) for form in forms for write in (repr, saferepr))
+        return is_repr or json.loads(shown) == json.loads(json.dumps(value, default=str))
     return False

@@ -14,6 +14,7 @@ from celery import Celery, signals
 from celery_strategies.broker.constants import FIRST_SENT_AT_PROPERTY, SENT_AT_PROPERTY
 from celery_strategies.broker.idle_connections import watch_publisher
 from celery_strategies.broker.models import EarlierRuns, RunOutcome, with_sequence_header
+from celery_strategies.publishing.hidden_arguments import HIDDEN, TEXT_OPTIONS
 from celery_strategies.publishing.workflows import CANVAS_TASKS, inherit_workflow
 from celery_strategies.upstream import worker as upstream
 from celery_strategies.utils import override_item
@@ -35,6 +36,8 @@ from celery_strategies.worker.execution.success import leave_tracer_after_succes
 from celery_strategies.worker.execution.tasks import get_retry_cause, is_replacing, select_arguments
 from celery_strategies.worker.execution.writes import repeat_backend_writes, repeat_publish
 
+#: Their signatures drop all options, and so also those with which a replacement is hidden.
+MAPPING_TASKS = ("celery.map", "celery.starmap")
 #: While the main process reports the death of a child: what the retry of ``retry_on_worker_lost`` would inherit.
 #: None if the job is revoked, so that its retry is not published.
 lost_job_properties = ContextVar[Mapping[str, object] | None](
@@ -121,15 +124,18 @@ def _get_first_sent_at(delivery: TaskDelivery) -> dict[str, object]:
 
 
 def _get_step_properties(name: str, options: Mapping[str, Any]) -> dict[str, object]:
-    """Return what a new job inherits from the current one: its workflow, and its age if a revoke could know the id."""
+    """Return what a new job inherits from the current one: its workflow, its hiding, and its age for a revoke."""
     delivery = get_current_delivery()
     if not isinstance(delivery, TaskDelivery):
         return {}
+    inherited: dict[str, object] = {}
     if options.get("task_id") in delivery.end.step_ids or options.get("replaced_task_nesting"):
-        return inherit_workflow(delivery.envelope) | _get_first_sent_at(delivery)
-    if _continues_workflow(delivery, name, options):
-        return inherit_workflow(delivery.envelope)
-    return {}
+        inherited = inherit_workflow(delivery.envelope) | _get_first_sent_at(delivery)
+    elif _continues_workflow(delivery, name, options):
+        inherited = inherit_workflow(delivery.envelope)
+    if name in MAPPING_TASKS and is_replacing.get() and delivery.contents.secrets.is_hidden:
+        inherited = inherited | dict.fromkeys(TEXT_OPTIONS, HIDDEN)
+    return inherited
 
 
 def _continues_workflow(delivery: TaskDelivery, name: str, options: Mapping[str, Any]) -> bool:

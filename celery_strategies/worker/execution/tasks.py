@@ -18,7 +18,7 @@ from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
 
 from celery_strategies.consumer.features import get_features
-from celery_strategies.publishing.hidden_arguments import HIDDEN, copy_hidden
+from celery_strategies.publishing.hidden_arguments import HIDDEN, TEXT_OPTIONS, copy_hidden
 from celery_strategies.publishing.wrappers import has_own_call
 from celery_strategies.worker.execution.current import get_current_delivery
 from celery_strategies.worker.execution.delivery import TaskDelivery
@@ -92,7 +92,7 @@ def _observe_retry(retry: Callable[..., object]) -> Callable[..., object]:
             if isinstance(argument, BaseException)
         )
         job = get_current_delivery()
-        if isinstance(job, TaskDelivery):
+        if isinstance(job, TaskDelivery) and not kwargs.keys().isdisjoint(TEXT_OPTIONS):
             new_args, new_kwargs = select_arguments(*args, **kwargs)
             request = job.request
             job.contents.secrets.note_retry(

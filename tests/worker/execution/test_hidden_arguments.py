@@ -259,6 +259,46 @@ def test_a_retry_gets_the_arguments_of_an_iterator(app, make_worker, text):
     assert runs == [(1, 2), ("1", "2")]
 
 
+def test_a_task_class_may_give_retry_other_parameters(app, make_worker):
+    class Base(app.Task):
+        def retry(self, delay, **options):
+            return super().retry(countdown=int(delay), **options)
+
+    @app.task(bind=True, shared=False, base=Base)
+    def flaky(task, _):
+        if not task.request.retries:
+            raise task.retry(0.001, argsrepr="(secret)")
+        return "done"
+
+    result = flaky.apply_async(["a"], ignore_result=False)
+    make_worker().drain()
+    assert result.result == "done"
+
+
+def test_a_retry_that_passes_on_celerys_own_text_hides_nothing(app, client, make_worker):
+    @app.task(bind=True, shared=False, max_retries=1)
+    def greet(task, _name):
+        raise task.retry(countdown=0, argsrepr=task.request.argsrepr)
+
+    greet.apply_async(["O'Brien"], task_id="a")
+    make_worker().drain()
+    assert client.retry("a").changed == 1
+
+
+@pytest.mark.parametrize("is_replacement", [False, True])
+def test_chunks_are_hidden(app, redis, command, make_worker, log_in, is_replacement):
+    chunks = log_in().chunks([(SECRET, "quote")], 1)
+
+    @app.task(bind=True, shared=False)
+    def delegate(task, _password):
+        return task.replace(chunks)
+
+    (delegate.s(SECRET) if is_replacement else chunks).apply_async(argsrepr="(secret)")
+    make_worker().drain()
+    failed = command("jobs list --state failed --json")
+    assert ("KeyError" in failed, SECRET in failed, find_secret(redis)) == (True, False, [])
+
+
 def test_a_stock_workers_retry_stays_hidden_also_in_the_history(
     redis, client, command, make_worker, log_in
 ):
