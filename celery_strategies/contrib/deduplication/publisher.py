@@ -210,15 +210,19 @@ class _Publisher:
         scope = self._select_eta(body, published["headers"])
         if self._declaration.key is None:
             args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
+            # What a signal adds must not fail the call. If JSON cannot hold it, the call equals no other.
+            kwargs = {
+                name: value
+                if name in self._passed_keywords or _is_encodable(value)
+                else self._token
+                for name, value in kwargs.items()
+            }
             self._arguments = self._encode_arguments(args, kwargs)
             scope |= self._select_scope(kwargs, published)
         if self._arguments is None:
             return publish(body, **published)
-        try:
-            self._scope = _encode(scope) if scope else None
-        except Exception:
-            # A router may consume an option that JSON cannot hold. Such a call equals no other.
-            self._scope = self._token
+        if scope:  # Likewise, a router may consume an option that JSON cannot hold.
+            self._scope = _encode(scope) if _is_encodable(scope) else self._token
         with upstream.override_put(producer, self._put):
             return publish(body, **published)
 
@@ -424,6 +428,14 @@ def _encode(value: object) -> str:
     """Return the same text for all values that a worker would receive as equal."""
     # Decoding turns the keys of all dicts into strings, which can be sorted.
     return json.dumps(json.loads(dumps(value)), sort_keys=True)
+
+
+def _is_encodable(value: object) -> bool:
+    try:
+        dumps(value)
+    except Exception:  # The encoders of an app's own types may raise anything.
+        return False
+    return True
 
 
 def _hash(parts: Sequence[object]) -> str:

@@ -158,6 +158,13 @@ def test_what_a_signal_adds_counts_in_protocol_1_and_in_a_batch(app, declare, on
     assert acme.id == same.id != bolt.id
 
 
+def test_a_keyword_of_a_signal_that_json_cannot_hold_fails_no_call(declare, on_publish, caplog):
+    on_publish(lambda body, **_: body[1].update(roles=frozenset("ab")))
+    sync = declare(unique(), serializer="pickle")
+    assert call(sync) != call(sync)
+    assert "the same keyword roles, which a signal adds" in caplog.text
+
+
 def test_a_property_with_the_time_of_publication_does_not_count(declare, on_publish):
     on_publish(lambda properties, **_: properties.update(published_at=time.time()))
     sync = declare(unique())
