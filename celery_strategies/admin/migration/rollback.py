@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from celery import Celery
 
-from celery_strategies.admin.collect.read import collect_snapshot, get_consumed_priorities
+from celery_strategies.admin.collect.read import collect_snapshot
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.formatting import format_limit_name
 from celery_strategies.admin.snapshot import Snapshot
@@ -21,6 +21,7 @@ from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.partitions import PartitionStore
 from celery_strategies.broker.store.base import PAGE_SIZE
 from celery_strategies.errors import StrategiesError
+from celery_strategies.settings import read_settings
 from celery_strategies.settings.models import DEFAULT_PARTITION, get_transport_steps
 from celery_strategies.worker.execution.cancellation import report_job
 
@@ -128,7 +129,8 @@ def merge_levels(
     for queue in queues:
         # The app may have dropped its levels already.
         used = find_priorities(store, snapshot, queue)
-        if levels := {*get_consumed_priorities(app, queue), *used}.difference(steps):
+        configured = range(read_settings(app.conf)[0].get_priority_levels(queue) or 0)
+        if levels := {*configured, *used}.difference(steps):
             merged[queue] = store.merge_levels(queue, levels, steps)
         hidden[queue] = store.count_backlog(queue, levels).total
     return merged, dict(+hidden)
