@@ -6,9 +6,10 @@ Celery shares tasks among the apps of a process, so the worker runs them all the
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import NamedTuple
+from functools import wraps
+from typing import Any, NamedTuple
 
 from celery import Celery, Task, current_app
 from celery.local import Proxy
@@ -25,6 +26,8 @@ PRODUCER_SETTINGS = (
     "default_priority",
     "max_backlog",
 )
+#: An attribute of the loader of a worker's app.
+CURRENT_APP = "strategies_current_app"
 
 
 class SecondApp(NamedTuple):
@@ -37,22 +40,28 @@ class SecondApp(NamedTuple):
     is_shared: bool
 
 
-def find_second_apps(app: Celery, settings: Settings, *, is_worker: bool) -> Iterator[SecondApp]:
-    """Yield the other apps of this process that publish some of an app's tasks to its broker, without its settings.
+def wrap_on_worker_init(on_worker_init: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Return a loader's hook that notes which app is current in a producer. Next, the worker makes its own current."""
 
-    Args:
-        app: The app, whose task modules are imported.
-        settings: Its settings.
-        is_worker: A worker makes its app the current one. Any other that asks for that may be so in a producer.
-    """
+    @wraps(on_worker_init)
+    def note_current_app(loader: Any) -> None:
+        vars(loader)[CURRENT_APP] = unwrap_app(current_app)
+        on_worker_init(loader)
+
+    return note_current_app
+
+
+def find_second_apps(app: Celery, settings: Settings) -> Iterator[SecondApp]:
+    """Yield the other apps of this process that publish some of an app's tasks to its broker, without its settings."""
     for other in get_apps() if app.conf.broker_url else ():
         missing = []
         # Reading another app's settings and tasks runs its code, which must not stop a worker.
         with suppress(Exception):
-            if other is not app and other.conf.broker_url == app.conf.broker_url:
+            if other is not app and _get_server(other) == _get_server(app):
                 missing = _find_missing(settings, read_settings(other.conf)[0])
-        is_current = vars(other)["set_as_current"] and (
-            is_worker or other is unwrap_app(current_app)
+        # A thread without a current app gets Celery's fallback, which says nothing about the other threads.
+        is_current = vars(other)["set_as_current"] and other is (
+            vars(app.loader).get(CURRENT_APP) or unwrap_app(current_app)
         )
         for task in list(app.tasks.values()) if missing else ():
             declared = _get_declared(task)
@@ -61,6 +70,11 @@ def find_second_apps(app: Celery, settings: Settings, *, is_worker: bool) -> Ite
             if is_current if is_shared else _get_owner(declared) is other:
                 yield SecondApp(other, missing, task.name, is_shared)
                 break
+
+
+def _get_server(app: Celery) -> str:
+    """Return an app's broker URL, without the database if that is the default one."""
+    return str(app.conf.broker_url).removesuffix("/0").rstrip("/")
 
 
 def _find_missing(ours: Settings, theirs: Settings) -> list[str]:

@@ -161,6 +161,12 @@ PATCHES = {
         ),
         # Producers and consumers declare through this method, which ignores the count and so must not pay for it.
         Patch("kombu.entity:Queue", "declare", "upstream.patches:_wrap_declare"),
+        # A worker makes its app the current one, before any signal shows which is so in the app's producers.
+        Patch(
+            "celery.loaders.base:BaseLoader",
+            "on_worker_init",
+            "publishing.second_apps:wrap_on_worker_init",
+        ),
         # A broadcast reaches only the workers that run. Results and ``terminate`` call this too.
         Patch("celery.app.control:Control", "revoke", "upstream.patches:_wrap_revoke"),
         # Applies the next patch. That imports redis-py, which a process that never publishes must not pay for.

@@ -53,7 +53,9 @@ def check_presence(settings: Settings, store: PartitionStore) -> Iterator[Findin
         return  # Other checks report a server that is unreachable, or has no connection left.
     except ResponseError as error:
         if not describe_refusal(error):  # Other checks report a server that is full, for example.
-            message = f"a worker that is cut off loses its locks and permits with its lease: {error}"
+            message = (
+                f"a worker that is cut off loses its locks and permits with its lease: {error}"
+            )
             hint = f"allow SUBSCRIBE, PUBSUB NUMSUB and the channels {store.keys.worker('*')}, or silence this check"
             yield Finding.warning("network outages", message, hint)
 

@@ -86,7 +86,7 @@ def check_tenants(
     starts = sum(queue.usage_counters.total.starts for queue in queues)
     if settings.fair_share and not (messages or has_any_tenant) and starts >= MIN_STARTS:
         messages = [f"fair share is on, but {format_count(starts)} started, and none had a tenant"]
-    if messages and any(find_second_apps(app, settings, is_worker=False)):
+    if messages and any(find_second_apps(app, settings)):
         messages = []  # Another check names that cause, and its cure.
     return (Finding.warning("fair share", message, hint) for message in messages)
 

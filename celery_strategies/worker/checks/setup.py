@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -50,12 +50,9 @@ def check_prefixes(app: Celery, *_: object) -> Iterator[Finding]:
 
 
 @register("app")
-def check_second_apps(
-    app: Celery, settings: Settings, options: Mapping[str, object]
-) -> Iterator[Finding]:
+def check_second_apps(app: Celery, settings: Settings, _: object) -> Iterator[Finding]:
     """Warn about another Celery object that publishes this app's tasks without its settings."""
-    is_worker = bool(options)  # Only a worker has a command line.
-    for second in find_second_apps(app, settings, is_worker=is_worker):
+    for second in find_second_apps(app, settings):
         keys = ", ".join(spell_key(app.conf, name) for name in second.missing)
         message = (
             f"task {second.task} is published by another Celery object, {second.app.main or 'without a name'}, "

@@ -71,7 +71,7 @@ class MessageChecker:
 
     @cached_property
     def _has_second_app(self) -> bool:
-        return any(find_second_apps(self._app, self._settings, is_worker=True))
+        return any(find_second_apps(self._app, self._settings))
 
     def check(self, queue: str, message: Any, fields: Mapping[str, Any]) -> None:
         """Check a message of a queue. *fields* has the name and the id of its task."""

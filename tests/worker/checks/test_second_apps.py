@@ -42,7 +42,7 @@ def run(redis, tmp_path):
 @pytest.mark.parametrize(
     ("second", "task", "cure"),
     [
-        ("Celery('library', broker=URL)", OWN, "declare the tasks on this app"),
+        ("Celery('library', broker=URL.removesuffix('/0'))", OWN, "declare the tasks on this app"),
         ("Celery('library', broker=URL); setup(second)", OWN, "declare the tasks on this app"),
         ("Celery('library', broker=URL)", SHARED, "set_as_current=False"),
     ],
@@ -79,3 +79,12 @@ def test_the_worker_and_doctor_name_the_other_object(
 def test_doctor_is_silent_about_a_harmless_one(tmp_path, run, second, task):
     (tmp_path / "two.py").write_text(f"{HEAD}second = {second}\n{task}")
     assert "library" not in run("-m", "celery", "-A", "two", "strategies", "doctor")
+
+
+def test_a_worker_is_silent_about_an_object_that_is_no_longer_current(tmp_path, start_worker):
+    (tmp_path / "two.py").write_text(
+        f"{HEAD}second = Celery('library', broker=URL)\napp.set_current()\n{SHARED}"
+    )
+    worker = start_worker(project="two", pool="solo")
+    worker.wait_for_line("System check (persistence)")
+    assert "library" not in worker.log()
