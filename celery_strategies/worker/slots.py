@@ -269,7 +269,8 @@ def run_with_reconnect(pidbox: gPidbox, on_error: Callable[[], None], consumer: 
             with reconnect_on_temporary_errors():
                 type(pidbox).loop(pidbox, consumer)
             return
-        except consumer.connection_errors as error:
+        # Eventlet raises EOFError if another greenlet closes the socket. Escaping from here, it would end the worker.
+        except (*consumer.connection_errors, EOFError) as error:
             stop_requested = upstream.get_stop_event(pidbox)
             logger.warning("Remote control lost its connection (%s). Reconnecting", error)
             on_error()

@@ -54,7 +54,12 @@ def test_only_a_temporary_refusal_counts_as_a_lost_connection(server):
         server.client.pipeline().set("text", "b").execute()
 
 
-def test_a_green_workers_remote_control_restarts_after_a_temporary_refusal(app):
+@pytest.mark.parametrize(
+    "error",
+    [ResponseError("MISCONF Errors writing to the AOF file"), EOFError()],
+    ids=["temporary refusal", "socket closed by another greenlet"],
+)
+def test_a_green_workers_remote_control_restarts(app, error):
     consumer = Mock(
         app=app,
         hostname="worker",
@@ -62,7 +67,6 @@ def test_a_green_workers_remote_control_restarts_after_a_temporary_refusal(app):
         connection_errors=(OSError,),
     )
     consumer.connection = None  # Ends the loop once it has connected.
-    refusal = ResponseError("MISCONF Errors writing to the AOF file")
-    consumer.connection_for_read.side_effect = [refusal, app.connection_for_read()]
+    consumer.connection_for_read.side_effect = [error, app.connection_for_read()]
     run_with_reconnect(gPidbox(consumer), Mock(), consumer)
     assert consumer.connection_for_read.call_count == 2
