@@ -13,7 +13,6 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from celery import Task
-from celery.utils.nodenames import anon_nodename
 from kombu.utils.encoding import safe_repr
 
 from celery_strategies.broker.constants import (
@@ -35,11 +34,11 @@ OWN_NAMES = (
     *(IN_DOUBT_HEADER, INHERITED_HEADER, SENT_AT_HEADER, UNRESOLVED_HEADER),
     *(SENT_AT_PROPERTY, PARTITION_KEY_PROPERTY),
 )
-#: The headers that Celery gives to a message. :func:`select_scope` has three more, whose names an app may use too.
+#: The headers that Celery gives to a message. :func:`select_scope` has two more, whose names an app may use too.
 CELERY_HEADERS = frozenset(
     (
         *("task", "id", "shadow", "eta", "expires", "group_index", "retries", "timelimit"),
-        *("root_id", "parent_id", "argsrepr", "kwargsrepr", "ignore_result"),
+        *("root_id", "parent_id", "argsrepr", "kwargsrepr", "origin", "ignore_result"),
         *("replaced_task_nesting", "stamped_headers", "stamps"),
     )
 )
@@ -83,8 +82,7 @@ def select_scope(
         if options.get(name) not in (None, getattr(task, name, None))
     }
     stamps = {name: options.get(name) for name in options.get("stamped_headers") or ()}
-    origin = options.get("origin") or anon_nodename()
-    unchanged = (("lang", "py"), ("group", options.get("group_id")), ("origin", origin))
+    unchanged = (("lang", "py"), ("group", options.get("group_id")))
     properties = {name: value for name, value in published.items() if name not in TIME_PROPERTIES}
     headers = {
         name: value

@@ -125,7 +125,6 @@ PLACES = {
     "header account": lambda name, headers, **_: headers.update(account=name),
     "header lang": lambda name, headers, **_: headers.update(lang=name),
     "header group": lambda name, headers, **_: headers.update(group=name),
-    "header origin": lambda name, headers, **_: headers.update(origin=name),
     "header headers": lambda name, headers, **_: headers.update(headers={"account": name}),
     "keyword account_name": lambda name, body, **_: (
         body["kwargs"] if isinstance(body, dict) else body[1]
@@ -179,7 +178,7 @@ def test_a_key_function_replaces_what_a_signal_adds(declare, on_publish, caplog)
 
 def test_each_header_that_celery_adds_is_known(app, declare):
     headers = app.amqp.as_task_v2("id", "sync").headers
-    assert headers.keys() - scopes.CELERY_HEADERS == {"lang", "group", "origin"}
+    assert headers.keys() - scopes.CELERY_HEADERS == {"lang", "group"}
 
 
 @pytest.mark.parametrize("key", [None, lambda account: account], ids=["arguments", "key"])
