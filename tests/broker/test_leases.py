@@ -17,11 +17,12 @@ SINGLE_ACTIVE = {"strategies_single_active_consumer": ["jobs"]}
         ({**SINGLE_ACTIVE, "strategies_lease": 30}, -1, 30, 1),
     ],
 )
-def test_the_job_of_a_killed_worker_runs_again_after_its_lease(
+def test_another_job_gets_the_permit_of_a_killed_worker_after_its_lease(
     clock, make_worker, send, settings, other_priority, lease, delay
 ):
-    killed = make_worker(**{"strategies_lease": None, **settings})
-    send("a", "jobs", "late", 600)
+    limits = {"queues": {"jobs": {"to": 1}}}
+    killed = make_worker(**{"strategies_lease": None, **settings}, strategies_limits=limits)
+    send("a b", "jobs", "late", 600)
     killed.drain()
     other = make_worker(strategies_consumer_priority=other_priority)
     clock.advance(0.5)

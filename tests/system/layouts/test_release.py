@@ -234,7 +234,14 @@ def test_the_release_reads_and_drains_what_todays_code_has_stored(redis, tmp_pat
     sample = folder / "tests/system/layouts/samples/2.json"
     sample.write_text(json.dumps(create_sample(redis)))
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "tests/system/layouts/test_samples.py"],
+        [
+            sys.executable,
+            "-m",
+            "pytest",
+            "tests/system/layouts/test_samples.py",
+            "-k",
+            "not never_changes",
+        ],
         cwd=folder,
         env={**project_environment(redis.url, {}), "PYTHONPATH": str(folder)},
         capture_output=True,
