@@ -121,6 +121,8 @@ def test_a_dormant_worker_recovers_a_dead_one_within_five_seconds_of_its_lease(
     dead.kill()
     assert "unregister" not in wait(survivor, 29.5)
     assert "unregister" in wait(survivor, 5)
+    assert "unregister" not in wait(survivor, 294)
+    assert "unregister" in wait(survivor, 11)
     assert log.read() == ["a", "a"]
     survivor.worker.finish(*survivor.worker.busy_slots)
     wait(survivor, 5)

@@ -99,8 +99,8 @@ MUTATIONS = {
     ),
     "recovery-reruns-acked-job": Mutation(
         "broker/lua/workers/unregister.lua",
-        "if reservations.is_acked(reservation.tag) then",
-        "if false then",
+        "if reservations.is_acked(reservation.tag) then\n    return 'worker lost",
+        "if false then\n    return 'worker lost",
     ),
     "recovery-reverses-order": Mutation(
         "broker/lua/workers/unregister.lua",
