@@ -222,8 +222,8 @@ def test_a_disconnected_worker_keeps_its_job_while_its_lease_lasts(
 def test_a_worker_outlasts_an_outage_of_half_its_lease_but_not_a_long_one(
     broker, proxy, start, send, log, fault, lease, seconds
 ):
-    """With the default lease, a silent worker outlasts a long one too: see ``test_outages.py``."""
-    worker = start(broker_url=proxy.url, strategies_lease=lease)
+    """With the default lease and a grace period, the worker outlasts a long one too: see ``test_outages.py``."""
+    worker = start(broker_url=proxy.url, strategies_lease=lease, strategies_lost_job_grace=0)
     send("pay", "jobs", "late", 600)
     log.wait(1)
     [worker_id] = broker.client.zrange("strategies:workers", 0, -1)
@@ -329,7 +329,7 @@ def test_a_suspended_worker_loses_its_lease_and_names_its_jobs_when_resumed(app,
     os.killpg(frozen.process.pid, signal.SIGSTOP)  # The sidecar is in another process group.
     assert log.wait(2) == ["a", "a"]
     os.killpg(frozen.process.pid, signal.SIGCONT)
-    frozen.wait_for_line(f"strategies_lost_job_grace has passed: late[{job.id}]")
+    frozen.wait_for_line(f"may have been reported as lost: late[{job.id}]")
 
 
 def test_a_lock_passes_on_when_its_holders_only_slot_is_suspended(app, start, send, log, redis):
