@@ -7,5 +7,6 @@ local presence = require('presence')
 local workers = require('workers')
 
 local worker_id = ARGV[2]
-local grace_end = presence.get_silent_since(worker_id) and presence.get_grace_end(worker_id, workers.get_info(worker_id))
+local has_begun = presence.get_silent_since(worker_id)
+local grace_end = has_begun and presence.get_grace_end(worker_id, workers.get_info(worker_id))
 return { presence.get_deadline(worker_id) or 0, grace_end or 0 }

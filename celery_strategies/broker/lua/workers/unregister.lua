@@ -88,8 +88,8 @@ local function get_failure_reason(reservation, job)
   end
 end
 
--- Return whether a job waits for the end of the grace period. One that was acked cannot run elsewhere anyway. An ordered
--- one that can does not wait, because its sequence would stand still.
+-- Return whether a job waits for the end of the grace period. One that was acked cannot run elsewhere anyway. An
+-- ordered one that can does not wait, because its sequence would stand still.
 local function must_wait(reservation)
   if reservations.is_acked(reservation.tag) then
     return true
