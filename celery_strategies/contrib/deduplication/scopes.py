@@ -29,11 +29,8 @@ logger = logging.getLogger(__name__)
 
 #: The options of Celery that count if a call changes them. ``lua/publish_unique.lua`` compares times and priorities.
 COMPARED_OPTIONS = ("routing_key", "time_limit", "soft_time_limit")
-#: What this package adds to a message. A call also has some of these if it passes on the headers of a running job.
-OWN_NAMES = (
-    *(IN_DOUBT_HEADER, INHERITED_HEADER, SENT_AT_HEADER, UNRESOLVED_HEADER),
-    *(SENT_AT_PROPERTY, PARTITION_KEY_PROPERTY),
-)
+#: A call has these if it passes on the headers of a running job.
+OWN_HEADERS = (IN_DOUBT_HEADER, INHERITED_HEADER, SENT_AT_HEADER, UNRESOLVED_HEADER)
 #: The headers that Celery gives to a message. :func:`select_scope` has two more, whose names an app may use too.
 CELERY_HEADERS = frozenset(
     (
@@ -42,8 +39,8 @@ CELERY_HEADERS = frozenset(
         *("replaced_task_nesting", "stamped_headers", "stamps"),
     )
 )
-#: The properties in which a signal leaves the time of publication, as Judoscale's does.
-TIME_PROPERTIES = ("published_at", "timestamp")
+#: The properties that this package adds, and those in which a signal leaves the time, as Judoscale's does.
+ADDED_PROPERTIES = (SENT_AT_PROPERTY, PARTITION_KEY_PROPERTY, "published_at", "timestamp")
 #: Matches whole names in lowercase, with hyphens for underscores. A ``pull_request_id`` is the app's data.
 ORIGIN_NAME = re.compile(
     r"""
@@ -83,7 +80,7 @@ def select_scope(
     }
     stamps = {name: options.get(name) for name in options.get("stamped_headers") or ()}
     unchanged = (("lang", "py"), ("group", options.get("group_id")))
-    properties = {name: value for name, value in published.items() if name not in TIME_PROPERTIES}
+    properties = {name: value for name, value in published.items() if name not in ADDED_PROPERTIES}
     headers = {
         name: value
         for name, value in published["headers"].items()
@@ -96,7 +93,7 @@ def select_scope(
         **select_custom_options({**properties, **options}),
         "headers": headers,
     }
-    return _drop_origin(values, (*tenant_headers, *OWN_NAMES))
+    return _drop_origin(values, (*tenant_headers, *OWN_HEADERS))
 
 
 def warn_if_varying(task: Task, name: str, value: object) -> None:
