@@ -300,7 +300,7 @@ class Simulation:
             reported_ms = model.now + round(1000 * min(delays, default=1e12))
             assert reported_ms <= due_ms, f"the fetch has not reported a timer at {due_ms}"
 
-        self.read_head_starts(job)
+        self.read_head_starts(job, is_fetch=True)
         self.plans.read()
         if self.is_draining:
             assert not job, f"{job} was fetched under a newer layout"
@@ -408,7 +408,7 @@ class Simulation:
         self.model.history[job.queue].append((job.name, state))
         self.history_tenants[job.name] = job.tenant
 
-    def read_head_starts(self, fetched: Job | None = None) -> None:
+    def read_head_starts(self, fetched: Job | None = None, *, is_fetch: bool = False) -> None:
         """Note the jobs that may have had to let another waiter go first, and check that such a wait is short."""
         model, execute = self.model, self.store.connection.execute
         waiting = [job for job in model.select(State.QUEUED) if job.throttled_by]
@@ -435,13 +435,17 @@ class Simulation:
             until = float(execute("HGET", self.store.keys.limit(limit), "head_start") or 0)
             assert until <= model.now + MAX_HEAD_START_MS, f"{limit} stands idle for too long"
             jobs = [job for job in waiting if job.throttled_by == limit]
-            # A fetch ends the head start of its own job.
+            # A fetch ends the head start of its own job, and of one that turns out to wait for its tenant. It wakes a
+            # worker for the queues that it has passed by then.
+            waits_for_tenant = is_fetch and not all(
+                model.has_capacity(each) for job in jobs for each in model.get_tenant_limits(job)
+            )
             may_have_had_one = (
-                fetched in jobs
+                (fetched in jobs or waits_for_tenant)
                 and any(job.tenant for job in jobs)
                 and (
                     len({job.queue for job in jobs}) > 1
-                    or any(each.cost for each in fetched.limits)
+                    or (fetched in jobs and any(each.cost for each in fetched.limits))
                 )
             )
             kept_until = float(execute("HGET", self.store.keys.limit(limit), "kept_until") or 0)
@@ -1206,6 +1210,8 @@ class Simulation:
                 assert not self.model.get_runnable(queue), f"the workers of {queue} were not woken"
             if worker and not worker.is_candidate and self.model.options[queue].single_active:
                 continue  # Its fetch says nothing about this queue.
+            if "job" in markers and self.model.get_runnable(queue):
+                continue  # The fetch has passed a job that it then unblocked, and has woken a worker for it.
             if worker and self.model.locks[queue].owner in (None, worker.id):
                 self._asleep[queue] = listed
 
