@@ -141,6 +141,7 @@ def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | N
             )
         except LimitError as error:
             if isinstance(error, JobLimitError) and may_be_hidden(delivery.message):
+                logger.error("%s", error)  # Only the log may have the message.
                 return Aborted(error.summary, FailureCause.ERROR)
             return Aborted(str(error), FailureCause.ERROR)
     limits = [*_get_pause(delivery, call), *delivery.terms.limits, *delivery.terms.extra_limits]

@@ -36,7 +36,7 @@ from celery_strategies.worker.execution.success import leave_tracer_after_succes
 from celery_strategies.worker.execution.tasks import get_retry_cause, is_replacing, select_arguments
 from celery_strategies.worker.execution.writes import repeat_backend_writes, repeat_publish
 
-#: Their signatures drop all options, and so also those with which a replacement is hidden.
+#: Their signatures drop all options, and so also those with which a replacement or a chunk is hidden.
 MAPPING_TASKS = ("celery.map", "celery.starmap")
 #: While the main process reports the death of a child: what the retry of ``retry_on_worker_lost`` would inherit.
 #: None if the job is revoked, so that its retry is not published.
@@ -133,7 +133,8 @@ def _get_step_properties(name: str, options: Mapping[str, Any]) -> dict[str, obj
         inherited = inherit_workflow(delivery.envelope) | _get_first_sent_at(delivery)
     elif _continues_workflow(delivery, name, options):
         inherited = inherit_workflow(delivery.envelope)
-    if name in MAPPING_TASKS and is_replacing.get() and delivery.contents.secrets.is_hidden:
+    has_same_values = is_replacing.get() or delivery.request.type == "celery.chunks"
+    if name in MAPPING_TASKS and has_same_values and delivery.contents.secrets.is_hidden:
         inherited = inherited | dict.fromkeys(TEXT_OPTIONS, HIDDEN)
     return inherited
 

@@ -95,6 +95,11 @@ def _observe_retry(retry: Callable[..., object]) -> Callable[..., object]:
         if isinstance(job, TaskDelivery) and not kwargs.keys().isdisjoint(TEXT_OPTIONS):
             new_args, new_kwargs = select_arguments(*args, **kwargs)
             request = job.request
+            for option in () if job.contents.secrets.is_hidden else TEXT_OPTIONS:
+                # Apps pass on the text that Celery has built, to keep a caller's own. It need not match the decoded
+                # arguments.
+                if kwargs.get(option) == getattr(request, option):
+                    kwargs.pop(option, None)
             job.contents.secrets.note_retry(
                 new_args or request.args, new_kwargs or request.kwargs, kwargs
             )

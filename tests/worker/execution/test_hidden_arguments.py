@@ -275,19 +275,33 @@ def test_a_task_class_may_give_retry_other_parameters(app, make_worker):
     assert result.result == "done"
 
 
-def test_a_retry_that_passes_on_celerys_own_text_hides_nothing(app, client, make_worker):
+@pytest.mark.parametrize("name", ["O'Brien", (1, 2), {1: "a"}, list(range(400))])
+def test_a_retry_that_passes_on_celerys_own_text_hides_nothing(app, client, make_worker, name):
     @app.task(bind=True, shared=False, max_retries=1)
     def greet(task, _name):
         raise task.retry(countdown=0, argsrepr=task.request.argsrepr)
 
-    greet.apply_async(["O'Brien"], task_id="a")
+    greet.apply_async([name], task_id="a")
     make_worker().drain()
     assert client.retry("a").changed == 1
 
 
+@pytest.mark.parametrize("options", [{"argsrepr": "()"}, {"kwargsrepr": "{}"}, {"argsrepr": "x"}])
+def test_any_text_for_a_chain_hides_all_of_each_step(
+    app, redis, command, make_worker, log_in, options
+):
+    steps = app.tasks["add"].s(1, 2) | log_in().si(password=SECRET, ending="quote")
+    assert steps.apply_async(**options).id == steps.id
+    make_worker().drain()
+    failed = command("jobs list --state failed --json")
+    assert ("KeyError" in failed, SECRET in failed, find_secret(redis)) == (True, False, [])
+
+
+@pytest.mark.parametrize("place", ["alone", "first", "last"])
 @pytest.mark.parametrize("is_replacement", [False, True])
-def test_chunks_are_hidden(app, redis, command, make_worker, log_in, is_replacement):
-    chunks = log_in().chunks([(SECRET, "quote")], 1)
+def test_chunks_are_hidden(app, redis, command, make_worker, log_in, is_replacement, place):
+    chunks, other = log_in().chunks([(SECRET, "quote")], 1), app.tasks["add"].si(1, 2)
+    chunks = {"alone": chunks, "first": chunks | other, "last": other | chunks}[place]
 
     @app.task(bind=True, shared=False)
     def delegate(task, _password):
@@ -429,7 +443,7 @@ def test_a_job_that_no_worker_can_run_loses_its_arguments(
     assert_kept_without_arguments(client, redis, error)
 
 
-def test_the_error_of_a_limits_key_has_no_argument(app, redis, client, make_worker):
+def test_the_error_of_a_limits_key_has_no_argument(app, redis, client, make_worker, caplog):
     @app.task(shared=False)
     @limit(to=1, key=lambda password: {}[password])
     def call(password): ...
@@ -438,6 +452,7 @@ def test_the_error_of_a_limits_key_has_no_argument(app, redis, client, make_work
     make_worker().drain()
     job = assert_kept_without_arguments(client, redis, "StrategiesError")
     assert job.failure.reason.endswith(f"cannot compute the key for task {call.name}: KeyError")
+    assert f"KeyError('{SECRET}')" in caplog.text
 
 
 def test_the_error_of_too_high_a_cost_has_no_key(app, redis, client, make_worker):
