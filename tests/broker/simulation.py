@@ -300,8 +300,8 @@ class Simulation:
             reported_ms = model.now + round(1000 * min(delays, default=1e12))
             assert reported_ms <= due_ms, f"the fetch has not reported a timer at {due_ms}"
 
-        self.read_head_starts(job, is_fetch=True)
         self.plans.read()
+        self.read_head_starts(job, is_fetch=True)
         if self.is_draining:
             assert not job, f"{job} was fetched under a newer layout"
             worker.last_fetch_at = model.now
