@@ -10,6 +10,7 @@ PYTEST_DONT_REWRITE: pytest would otherwise warn if a package with a plugin is i
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING
@@ -146,4 +147,6 @@ if not TYPE_CHECKING:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-patches.install()
+# A sidecar has no app, and the patches would load most of Celery. See ``consumer/sidecar/process.py``.
+if "STRATEGIES_SIDECAR_PATH" not in os.environ:
+    patches.install()

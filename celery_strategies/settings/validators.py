@@ -37,8 +37,9 @@ type Validator = Callable[[str, object], object]
 #: Names of tenants, groups and limits become part of Redis keys, so their size is bounded.
 MAX_NAME_BYTES = 512
 
-#: A custom header with one of these names would alter the task or be dropped on retry.
-RESERVED_HEADERS = {*vars(Context), "argsrepr", "compression", "kwargsrepr", "lang", "meth", "task"}
+#: A custom header with one of these names, or with that of an attribute of a task's request, would
+#: alter the task or be dropped on retry.
+RESERVED_HEADERS = {"argsrepr", "compression", "kwargsrepr", "lang", "meth", "task"}
 
 CONCURRENCY_RULE = "an integer of at least 1, or a percentage up to 100 such as '75%'"
 RATE_UNITS_MS = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
@@ -252,7 +253,7 @@ def _validate_count_for_queues(
 
 def _validate_header_name(setting: str, value: object) -> str:
     """Require a header name that is not part of Celery's task protocol."""
-    if not isinstance(value, str) or not value or value in RESERVED_HEADERS:
+    if not isinstance(value, str) or not value or value in {*RESERVED_HEADERS, *vars(Context)}:
         requirement = "must be the name of a header that Celery does not use"
         raise invalid_setting(setting, value, requirement)
     return value

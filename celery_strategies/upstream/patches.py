@@ -5,7 +5,7 @@
 Registered through extension points:
 
 * by installation alone: the command ``strategies`` and that choice of ``-P`` (``celery_strategies_plugins``);
-* on import: the pool alias, the URL schemes and a ``worker_init`` receiver (:func:`install`);
+* on import: the pool alias, the URL schemes and a ``worker_init`` receiver (:func:`install`, ``upstream/schemes.py``);
 * in ``celery worker``, for an app that uses the package: five options (:func:`add_worker_options`);
 * in our workers, receivers of ``task_success``, ``task_failure``, ``task_internal_error`` and ``worker_shutting_down``;
   in a stock worker with unique tasks or tenants, receivers of ``task_received``, ``task_prerun`` and ``task_postrun``;
@@ -48,16 +48,14 @@ from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from enum import Enum
 from functools import cache, wraps
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery import Celery, concurrency, signals
 from celery.app.backends import BACKEND_ALIASES
 from kombu import Queue
-from kombu.transport import TRANSPORT_ALIASES
 from kombu.utils.functional import maybe_list
 from kombu.utils.imports import symbol_by_name
 
-from celery_strategies.errors import unsupported_broker
 from celery_strategies.settings import CLUSTER_SCHEMES, POOLS
 from celery_strategies.settings.loader import uses_package
 from celery_strategies.strategies import STRATEGIES
@@ -70,6 +68,7 @@ from celery_strategies.upstream.app import (
     make_queues_plain,
     override_queue_size,
 )
+from celery_strategies.upstream.schemes import register_transports
 from celery_strategies.values import to_plain, to_plain_queue, to_plain_separator
 
 if TYPE_CHECKING:
@@ -260,16 +259,12 @@ def apply_once(when: When) -> None:
 def install() -> None:
     """Register the pool, URL schemes and hooks in this process. Names that are taken keep their meaning. Idempotent."""
     concurrency.ALIASES.setdefault("strategies", POOLS["prefork"])
-    for aliases in (TRANSPORT_ALIASES, BACKEND_ALIASES):
-        aliases.setdefault("valkey", aliases["redis"])
+    register_transports()
+    BACKEND_ALIASES.setdefault("valkey", BACKEND_ALIASES["redis"])
     for scheme in CLUSTER_SCHEMES:
-        TRANSPORT_ALIASES.setdefault(
-            scheme, "celery_strategies.contrib.cluster.transport:Transport"
-        )
         BACKEND_ALIASES.setdefault(
             scheme, "celery_strategies.contrib.cluster.backend:ClusterBackend"
         )
-    TRANSPORT_ALIASES.setdefault("valkeys", _reject_valkeys_scheme)  # type: ignore[arg-type]
     signals.worker_init.connect(_on_worker_init, weak=False, dispatch_uid="celery_strategies")
     apply_once(When.IMPORT)
     for app in get_apps():
@@ -490,14 +485,6 @@ def _wrap_revoke(revoke: Callable[..., object]) -> Callable[..., object]:
 def _get_current_sleep(_original: object) -> Callable[[float], None]:
     """Return the ``time.sleep`` that the green library has installed."""
     return time.sleep
-
-
-def _reject_valkeys_scheme() -> NoReturn:
-    """Reject ``valkeys://``, since Kombu enables TLS only for ``rediss://``.
-
-    Kombu's own error would suggest ``valkey://``, which sends the password unencrypted.
-    """
-    raise unsupported_broker("valkeys")
 
 
 def _on_worker_init(sender: WorkController, **_: object) -> None:

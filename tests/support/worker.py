@@ -246,3 +246,4 @@ class Worker:
         """Kill all of the worker's processes."""
         save_coverage(self.processes)
         self._tree.close()
+        assert not re.findall("The sidecar has imported .* late", self.log())

@@ -35,12 +35,29 @@ REQUIREMENTS = (
     *("redis", "hiredis", "click", "cloudpickle", "packaging", "dateutil"),
 )  # fmt: skip
 PATH_VARIABLE = "STRATEGIES_SIDECAR_PATH"
+#: The beginnings of the names of modules that the sidecar's imports mention, and that it uses little or not at all.
+#: Importing these lazily saves a quarter of its memory. All others are loaded at its start, because a deploy may have
+#: replaced their files by the time of an outage.
+LAZY_MODULES = (
+    "celery.",
+    "click",
+    "billiard",
+    "asyncio",
+    "redis.asyncio",
+    "redis.cluster",
+    "amqp.c",
+)
 #: Python has imported ``os`` and ``sys`` already, so nothing can hide them. An error is printed for the worker's log.
 PROGRAM = f"""\
 import os, sys
-sys.path[:0] = os.environ.pop("{PATH_VARIABLE}").split(os.pathsep)
+sys.path[:0] = os.environ["{PATH_VARIABLE}"].split(os.pathsep)
+sys.set_lazy_imports_filter(
+    lambda importer, name, _: importer == "celery_strategies" or name.startswith({LAZY_MODULES})
+)
+sys.set_lazy_imports("all")
 try:
     from celery_strategies.consumer.sidecar.main import main
+    del os.environ["{PATH_VARIABLE}"]
     main()
 except Exception as error:
     print(type(error).__name__ + ":", error)

@@ -5,6 +5,10 @@ one, the process collects as often as any other.
 """
 
 import gc
+import os
+
+if "STRATEGIES_SIDECAR_PATH" in os.environ:
+    import sidecar_imports  # noqa: F401
 
 THRESHOLDS = gc.get_threshold()
 
