@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from itertools import groupby
 from typing import Any, Protocol
 
@@ -182,5 +183,9 @@ def count_refusal(channel: Any, queue: str, tenant: str) -> None:
 
 def get_channel_keys(channel: Any, prefix: str) -> Keys:
     """Return the names of a channel's keys under a key prefix."""
-    names = KombuNames(*(to_plain(getattr(channel, name)) or "" for name in KombuNames._fields))
-    return Keys(names._replace(global_keyprefix=prefix, sep=format(channel.sep)))
+    return _build_keys(prefix, format(channel.sep), channel.unacked_key, channel.unacked_index_key)
+
+
+@lru_cache(maxsize=256)
+def _build_keys(*names: str | None) -> Keys:
+    return Keys(KombuNames(*(to_plain(name) or "" for name in names)))

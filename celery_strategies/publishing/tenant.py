@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
-from functools import partial
 from typing import Any, Literal, NamedTuple
 from uuid import UUID, uuid4
 
@@ -331,11 +330,14 @@ def get_own_headers(spec: HeaderSpec, job: OutgoingJob, settings: Settings) -> A
         value = _read_explicit_value(spec, to_plain(spec.select_headers(explicit)))
     elif spec.resolver is not None and not is_from_block:
         source = f"{spec.setting} returned"
-        resolve = partial(call_resolver, spec.setting, spec.resolver, subject=subject)
-        values = {
-            parse_tenant_name(resolved): resolved for resolved in map(resolve, _iter_calls(job))
-        }
-        value = NO_TENANT if len(values) > 1 else next(iter(values.values()), None)
+        values = [
+            call_resolver(spec.setting, spec.resolver, call, subject=subject)
+            for call in _iter_calls(job)
+        ]
+        if len(values) > 1 and len(set(map(parse_tenant_name, values))) > 1:
+            value = NO_TENANT
+        elif values:
+            value = values[-1]
 
     def describe(error: ValueError) -> FairShareError:
         return FairShareError(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 import math
@@ -28,6 +27,12 @@ from celery_strategies.broker.constants import (
 )
 from celery_strategies.broker.publish import choose_partition_prefix, run_script
 from celery_strategies.contrib.deduplication.declarations import UniqueArguments
+from celery_strategies.contrib.deduplication.digests import (
+    encode_value,
+    hash_parts,
+    is_encodable,
+    name_arguments,
+)
 from celery_strategies.contrib.deduplication.models import (
     AWAITED_HEADER,
     SCOPE_HEADER,
@@ -36,7 +41,6 @@ from celery_strategies.contrib.deduplication.models import (
 )
 from celery_strategies.contrib.deduplication.scopes import select_scope, warn_if_varying
 from celery_strategies.errors import UniqueKeyError, truncate_line
-from celery_strategies.publishing.arguments import get_signature
 from celery_strategies.publishing.batch import copy_result, current_batch
 from celery_strategies.publishing.declarations import UNIQUE, get_declared
 from celery_strategies.publishing.parents import find_parent
@@ -91,9 +95,12 @@ class UniqueCall(NamedTuple):
 
     def get_arguments(self) -> tuple[str, str]:
         """Return the arguments of the script."""
-        values = self._replace(task_type=None)._asdict()
-        fields = {name: value for name, value in values.items() if value is not None}
-        return json.dumps({**fields, "message": None, "priority": str(self.priority)}), self.message
+        fields = {
+            name: value
+            for name, value in zip(self._fields, self, strict=True)
+            if value is not None and name not in ("message", "task_type")
+        }
+        return json.dumps({**fields, "priority": str(self.priority)}), self.message
 
     def push(self, channel: Any) -> list[bytes]:
         """Run the script in one round trip, and return its reply."""
@@ -212,9 +219,7 @@ class _Publisher:
             args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
             # What a signal adds must not fail the call. If JSON cannot hold it, the call equals no other.
             kwargs = {
-                name: value
-                if name in self._passed_keywords or _is_encodable(value)
-                else self._token
+                name: value if name in self._passed_keywords or is_encodable(value) else self._token
                 for name, value in kwargs.items()
             }
             self._arguments = self._encode_arguments(args, kwargs)
@@ -222,7 +227,7 @@ class _Publisher:
         if self._arguments is None:
             return publish(body, **published)
         if scope:  # Likewise, a router may consume an option that JSON cannot hold.
-            self._scope = _encode(scope) if _is_encodable(scope) else self._token
+            self._scope = encode_value(scope) if is_encodable(scope) else self._token
         with upstream.override_put(producer, self._put):
             return publish(body, **published)
 
@@ -230,10 +235,10 @@ class _Publisher:
         """Return the part of the key that depends on the arguments, or None if the call is exempt."""
         try:
             if self._declaration.key is None:
-                value: object = _name_arguments(self._task, args, kwargs)
+                value: object = name_arguments(self._task, args, kwargs)
             else:
                 value = to_plain(self._declaration.key(*args, **kwargs))
-            return None if value is None else _encode(value)
+            return None if value is None else encode_value(value)
         except Exception as error:
             if self._kind != "call":
                 return None  # It would not be dropped anyway, and an error would fail the job that publishes it.
@@ -290,7 +295,7 @@ class _Publisher:
             return str(headers.get(SCOPE_HEADER) or "") or None
         if self._declaration.key is not None or queue == get_task_queue(self._task, is_static=True):
             queue = None
-        return _hash([queue, self._scope]) if queue or self._scope else None
+        return hash_parts([queue, self._scope]) if queue or self._scope else None
 
     def _validate_backend(self) -> None:
         """Raise UniqueKeyError if a caller who gets another's job would wait for its result for ever."""
@@ -367,7 +372,7 @@ class _Publisher:
         envelope["properties"].setdefault(SENT_AT_PROPERTY, round(now, 3))
         eta, expires = (_parse_time_ms(headers.get(name)) for name in ("eta", "expires"))
         delay_ms = max(0, (eta or 0) - 1000 * now)
-        key = _hash(identity)
+        key = hash_parts(identity)
         envelope[UNIQUE_FIELD] = UniqueClaim(key, self._token, self._declaration.mode).encode()
         fallback_eta = None
         if self._is_debounced:
@@ -406,41 +411,6 @@ def has_result(task: Task, task_id: str) -> bool:
     """Return whether the result backend has a final state for a task id."""
     backend: Any = task.backend
     return backend.get_state(task_id) in states.READY_STATES
-
-
-def _name_arguments(task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
-    """Return a call's arguments by name as far as those are known, without the ones that equal their defaults."""
-    signature = get_signature(task, args, kwargs)
-    try:
-        bound = signature.bind_partial(*args, **kwargs)
-    except TypeError:  # A decorator may take keywords of its own.
-        return [args, kwargs]
-    return {
-        name: value
-        for name, value in bound.arguments.items()
-        if not (
-            type(value) is type(default := signature.parameters[name].default) and value == default
-        )
-    }
-
-
-def _encode(value: object) -> str:
-    """Return the same text for all values that a worker would receive as equal."""
-    # Decoding turns the keys of all dicts into strings, which can be sorted.
-    return json.dumps(json.loads(dumps(value)), sort_keys=True)
-
-
-def _is_encodable(value: object) -> bool:
-    try:
-        dumps(value)
-    except Exception:  # The encoders of an app's own types may raise anything.
-        return False
-    return True
-
-
-def _hash(parts: Sequence[object]) -> str:
-    """Return the digest of a key or a scope. Stored keys depend on it."""
-    return hashlib.sha256(dumps(parts).encode()).hexdigest()[:32]
 
 
 def _get_settings(app: Celery) -> Settings | None:
