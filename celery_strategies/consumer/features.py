@@ -55,8 +55,8 @@ class Feature[DeliveryT, GateT]:  # TaskDelivery and Gate, whose modules import 
     """The hooks through which a feature takes part in a worker. By default, they do nothing.
 
     A process has one instance of each subclass, for all its apps and threads, so a subclass keeps no state. Stock
-    workers load it too, and must not import ``worker/execution`` (see ``worker/selection.py``). So a hook that needs
-    that package imports it when it is called.
+    workers load it too, and must not import ``worker/execution`` (see ``worker/selection.py``). So a feature
+    imports lazily what needs that package.
     """
 
     # As a worker starts
