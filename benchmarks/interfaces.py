@@ -39,6 +39,7 @@ from celery_strategies import Client, JobSelector
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.admin.web import auth, create_app
 from celery_strategies.broker.models import ExceptionDetails, QueueSpec, WorkerInfo
+from celery_strategies.broker.models.stats import encode_stats_entry
 from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until
 
@@ -122,7 +123,7 @@ class Installation:
         """Add the failed jobs, with 20 kinds of errors."""
         self.client.set_retention(max_jobs=self.jobs, max_bytes=10**9)
         self.fill("jobs", self._tenants * 2)
-        store = self.client.store
+        store, run_times = self.client.store, random.Random(1)
         store.heartbeat("filler", WorkerInfo("filler", queues=("jobs",), lease=3600))
         for number in range(self.jobs // 5):
             reservation = store.fetch("filler", 0, [QueueSpec("jobs")])
@@ -130,6 +131,7 @@ class Installation:
             store.keep_failed(
                 reservation.tag,
                 ExceptionDetails(f"Error{number % 20}", f"order {number}", TRACEBACK),
+                encode_stats_entry("failed", "job", run_times.expovariate(1)),
             )
         store.unregister("filler", max_deliveries=5)
 

@@ -15,6 +15,7 @@ from uuid import UUID
 from celery_strategies.admin.models import CUT, Job, find_gap
 from celery_strategies.admin.snapshot import FINISHED_STATES, JobState
 from celery_strategies.broker.models.ids import parse_name
+from celery_strategies.broker.models.messages import MessageFilter
 from celery_strategies.utils import to_seconds
 from celery_strategies.values import to_plain
 
@@ -178,6 +179,16 @@ def rules_out(selector: JobSelector, task: str | None, arguments: str | None) ->
     if task and not _matches_pattern(selector.task, task):
         return True
     return not _has_words(task, arguments, selector.arguments) and not find_gap(arguments or "")
+
+
+def build_message_filter(selector: JobSelector) -> MessageFilter:
+    """Return a filter with which Redis leaves out most of the jobs that :func:`rules_out` would."""
+    # Only characters that no encoder of JSON escapes.
+    first, *others = re.split(r"[^\w.-]", selector.task or "*", flags=re.ASCII)
+    parts = ['"' + first, *others]
+    parts[-1] += '"'
+    words = re.findall("[a-z0-9]+", (selector.arguments or "").casefold())
+    return MessageFilter(tuple(part for part in parts if part.strip('"')), tuple(words))
 
 
 def _as_list(name: str, value: object) -> list[object]:

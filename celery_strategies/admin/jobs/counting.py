@@ -6,6 +6,8 @@ from itertools import chain
 
 from celery_strategies.admin.jobs.search import Search, StoreSearch
 from celery_strategies.admin.snapshot import QUEUED_STATES, UNSTARTED_STATES, JobState
+from celery_strategies.broker.models import RecordState
+from celery_strategies.broker.models.records import parse_member
 from celery_strategies.broker.operations import queries
 
 
@@ -24,6 +26,23 @@ def count_unread(search: Search, max_read: int = 0) -> int:
             part.reads_only_mixed_lists = True
         else:
             part.states -= UNSTARTED_STATES
+    return count
+
+
+def count_unread_failures(search: Search, ended_before: float) -> int:
+    """Do as :func:`count_unread` for the failed jobs, if the search selects all, and none has failed since a time."""
+    selector = search.selector
+    has_others = selector.get_conditions().keys() - {"queue", "states"}
+    if has_others or JobState.FAILED not in selector.get_states():
+        return 0
+    count = 0
+    for part, queue in search.places:
+        failed_at, _ = parse_member(part.reader.get_last_member(queue, RecordState.FAILED))
+        if failed_at - part.now + search.now > ended_before:
+            return 0
+        count += queries.count_failed(part.store, queue)
+    for part in search.parts:
+        part.states -= {JobState.FAILED}
     return count
 
 

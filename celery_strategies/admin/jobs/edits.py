@@ -80,8 +80,8 @@ class JobEditor:
         require_transport_options(self.app)
         operation = self._begin("run now", UNSTARTED_STATES)
         now = operation.search.now
-        for part in operation.search.parts:
-            part.needs_eta = not self.selector.ids
+        if not self.selector.ids:
+            operation.search.require_eta()
 
         def run_now(job: Job) -> Edit | str | None:
             if (job.eta or 0) <= now:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import heapq
 import math
+from bisect import insort
 from collections.abc import Iterator
 from itertools import islice
-from operator import attrgetter
 
 from celery import Celery
 
@@ -48,12 +47,7 @@ def list_jobs(
             timed_out = True
 
     if slowest:
-        timed = (job for job in find_in_time() if job.run_time is not None)
-        get_run_time = attrgetter("run_time")
-        if stop is None:
-            jobs = sorted(timed, key=get_run_time, reverse=True)[offset:]
-        else:
-            jobs = heapq.nlargest(stop, timed, key=get_run_time)[offset:]
+        jobs = _find_slowest(search, find_in_time(), stop)[offset:]
     else:
         jobs = list(islice(find_in_time(), offset, stop))
     later_steps = find_later_steps(app, store, jobs) if selector.workflow_id else ()
@@ -66,3 +60,16 @@ def list_jobs(
         now=search.now,
         later_steps=later_steps,
     )
+
+
+def _find_slowest(search: Search, found: Iterator[Job], count: int | None) -> list[Job]:
+    """Return the slowest of the jobs that a search finds, and make it skip those that cannot be among them."""
+    slowest: list[Job] = []
+    for job in found:
+        if job.run_time is not None:
+            insort(slowest, job, key=lambda each: -(each.run_time or 0))
+        if count and len(slowest) >= count:
+            del slowest[count:]
+            for part in search.parts:
+                part.min_run_time = slowest[-1].run_time or 0
+    return slowest

@@ -10,7 +10,7 @@ from itertools import chain, islice
 
 from celery import Celery
 
-from celery_strategies.admin.jobs.counting import count_unread
+from celery_strategies.admin.jobs.counting import count_unread, count_unread_failures
 from celery_strategies.admin.jobs.fingerprints import follow_retries
 from celery_strategies.admin.jobs.other_apps import confine_to_app
 from celery_strategies.admin.jobs.search import Search, StoreSearch
@@ -96,7 +96,7 @@ class Operation:
         *,
         applies_to_all: bool = False,
     ) -> OperationResult:
-        """Change the jobs, or with *dry_run* only count them. *applies_to_all* says that no queued job is skipped."""
+        """Change the jobs, or with *dry_run* only count them. *applies_to_all* says that no job is skipped."""
         confine_to_app(self.search)
         self._edit = edit
         self._on_progress = on_progress
@@ -147,9 +147,10 @@ class Operation:
         return count_unread(search) + sum(1 for _ in search)
 
     def _count_all(self, applies_to_all: bool) -> None:
-        """Count the jobs that the edit function would change. Queued jobs are read only if their contents matter."""
+        """Count the jobs that the edit function would change. Jobs are read only if their contents matter."""
         if applies_to_all:
             self.changed = self.unread = count_unread(self.search, self.MAX_READ_FOR_COUNT)
+            self.changed += count_unread_failures(self.search, self.ended_before)
         for job in self.search:
             if self._plan([job]):
                 self._count(job)

@@ -1,8 +1,8 @@
 """Find the jobs that a selector matches.
 
 Records are indexed by task id, queue, tenant and state. A search reads only the jobs that those conditions leave, and
-checks the others on each. Kombu's lists have no index, so a search reads them whole. In a queue with tenants, they are
-short.
+checks the others on each. Redis first rules out most jobs of another task or with other arguments. Kombu's lists have
+no index, so a search reads them whole. In a queue with tenants, they are short.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from celery_strategies.admin.jobs.describe import describe_job
 from celery_strategies.admin.jobs.revokes import mark_revoked
 from celery_strategies.admin.messages import read_arguments, read_task, read_task_id, read_tenant
 from celery_strategies.admin.models import Job
-from celery_strategies.admin.selector import JobSelector, rules_out
+from celery_strategies.admin.selector import JobSelector, build_message_filter, rules_out
 from celery_strategies.admin.snapshot import (
     FINISHED_STATES,
     QUEUED_STATES,
@@ -135,9 +135,14 @@ class Search:
         """Return a new search that leaves out the same queues and jobs."""
         search = Search(self.app, self.store, selector)
         search.ignores = self.ignores
-        for part in search.parts:
-            part.needs_eta = self.parts[0].needs_eta
+        if self.parts[0].reader.message_filter.needs_eta:
+            search.require_eta()
         return search
+
+    def require_eta(self) -> None:
+        """Leave out the queued jobs that have no ETA."""
+        for part in self.parts:
+            part.reader.message_filter = part.reader.message_filter._replace(needs_eta=True)
 
     def ignore(self, is_ignored: Callable[[str], bool]) -> None:
         """Also leave out the queues for which a function returns True. Call this before the search begins."""
@@ -271,12 +276,14 @@ class StoreSearch:
         self.states = selector.get_states()
         #: Whether to leave out the lists that belong to one tenant, because their jobs have been counted.
         self.reads_only_mixed_lists = False
-        #: Whether to leave out the queued jobs that have no ETA.
-        self.needs_eta = False
+        #: Finished jobs that are known to have run for no longer than this are left out, in seconds.
+        self.min_run_time = -math.inf
         #: Whether to read the tenants' limits. Without them, the jobs that those hold back count as waiting.
         self.reads_limits = True
         self.now = store.get_time()
-        self.reader = MessageReader(store, with_bodies=with_bodies)
+        self.reader = MessageReader(
+            store, with_bodies=with_bodies, message_filter=build_message_filter(selector)
+        )
         #: Why jobs could not be read in full. By fingerprint, because a job may be seen twice.
         self.left_out: dict[str, str] = {}
         #: The queues and tenants whose limits were read. Each is read once, so that no state changes during a search.
@@ -553,6 +560,9 @@ class StoreSearch:
         jobs: list[Job] = []
         claims = {}
         for stored in stored_jobs:
+            run_time_us = stored.record and stored.record.fields.get("run_time_us")
+            if run_time_us and int(run_time_us) / 1e6 <= self.min_run_time:
+                continue
             envelope = parse_envelope(stored.raw)
             if self._is_ruled_out(stored, envelope):
                 continue
@@ -587,7 +597,7 @@ class StoreSearch:
             if rules_out(selector, read_task(envelope), arguments):
                 return True
         if (
-            self.needs_eta
+            self.reader.message_filter.needs_eta
             and stored.job_list
             and not (headers.get("eta") or _read_claim(stored, envelope))
         ):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from base64 import b64decode
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import islice
 
 from celery import Celery
@@ -11,6 +13,7 @@ from celery.backends.redis import RedisBackend
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job, LaterStep
 from celery_strategies.admin.snapshot import HISTORY_STATES
+from celery_strategies.broker.models import Envelope
 from celery_strategies.broker.models.messages import get_section
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.operations.chords import uncount_member
@@ -103,6 +106,8 @@ def rejoin_chord(app: Celery, job: Job, *, dry_run: bool) -> str | None:
     if envelope.get("content-type") == PICKLE:
         is_member = summarize_message(envelope).headers.get("group")
         return "pickled, so that a chord around it still fails" if is_member else None
+    if _is_last_step(envelope):
+        return None
     if not (app.backend_cls or app.conf.result_backend) or not (
         verified := read_request(app, job.stored.raw)
     ):
@@ -117,3 +122,10 @@ def rejoin_chord(app: Celery, job: Job, *, dry_run: bool) -> str | None:
             if not uncount_member(app.backend, member, dry_run):
                 return "in a chord that has ended, so the retry does not run its body"
     return None
+
+
+def _is_last_step(envelope: Envelope) -> bool:
+    """Return whether a body ends as Celery writes one without a chain and a chord. Reading it takes much longer."""
+    with suppress(KeyError, TypeError, ValueError):
+        return b64decode(envelope["body"]).endswith(b'"chain": null, "chord": null}]')
+    return False

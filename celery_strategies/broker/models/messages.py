@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from kombu.utils import json as kombu_json
 
@@ -21,6 +21,24 @@ from celery_strategies.broker.constants import (
 type Envelope = dict[str, Any]
 
 _DECODER = json.JSONDecoder()
+
+
+class MessageFilter(NamedTuple):
+    """What a message needs so that a search may select its job. See ``lua/admin/_filters.lua``."""
+
+    #: Parts of the task's name, which may include the quotes around it.
+    task_parts: tuple[str, ...] = ()
+    #: Parts of the arguments or of that name, in lowercase.
+    words: tuple[str, ...] = ()
+    #: Whether the job must have an ETA or a unique key.
+    needs_eta: bool = False
+
+    def encode(self) -> str:
+        """Return the filter as JSON, or an empty string if every message passes."""
+        return json.dumps(self._asdict()) if any(self) else ""
+
+
+ANY_MESSAGE = MessageFilter()
 
 
 def decode_envelope(raw_message: bytes) -> Any:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from celery_strategies.broker.batching import build_glob, execute_batched
 from celery_strategies.broker.constants import DERIVED_ID_PREFIX, ID_SEPARATOR, MAX_LISTED_BODY
 from celery_strategies.broker.models import Envelope, JobRecord, RecordState, decode_envelope
+from celery_strategies.broker.models.messages import ANY_MESSAGE, MessageFilter
 from celery_strategies.broker.models.records import parse_member
 from celery_strategies.broker.operations.queries import JobList, get_tenant_range
 from celery_strategies.broker.store import Store
@@ -147,10 +148,14 @@ class MessageReader:
     Args:
         store: The broker connection.
         with_bodies: If False, Redis sends the length of a large body in its place. Such a job cannot be edited.
+        message_filter: The iterators over subqueues and sets may leave out the jobs that fail this.
     """
 
-    def __init__(self, store: Store, *, with_bodies: bool = True) -> None:
+    def __init__(
+        self, store: Store, *, with_bodies: bool = True, message_filter: MessageFilter = ANY_MESSAGE
+    ) -> None:
         self.with_bodies = with_bodies
+        self.message_filter = message_filter
         self.store = store
         self._execute = store.connection.execute
         #: For Kombu's keys. It follows the size of the messages that were read last.
@@ -164,9 +169,13 @@ class MessageReader:
             fitting = MAX_BATCH_BYTES // max(1, *map(_get_stored_size, messages))
             self._batch_size = max(2, min(fitting, 2 * self._batch_size, MAX_BATCH_SIZE))
 
-    def read_records(self, references: Sequence[bytes]) -> Iterator[JobRecord]:
-        """Yield those of some records that exist."""
-        return self.store.read_records(references, with_bodies=self.with_bodies)
+    def read_records(
+        self, references: Sequence[bytes], message_filter: MessageFilter = ANY_MESSAGE
+    ) -> Iterator[JobRecord]:
+        """Yield those of some records that exist, and whose message may pass a filter."""
+        return self.store.read_records(
+            references, with_bodies=self.with_bodies, message_filter=message_filter
+        )
 
     def peek(self, lists: Sequence[JobList], count: int = 1) -> Iterator[tuple[JobList, StoredJob]]:
         """Yield the next *count* jobs of each list, as far as it has so many."""
@@ -286,7 +295,7 @@ class MessageReader:
         """Return those of some jobs that are still in their subqueue, given the list and position of each reference."""
         return [
             StoredJob.from_record(record, *places[record.reference])
-            for record in self.read_records(list(places))
+            for record in self.read_records(list(places), self.message_filter)
             if record.state is RecordState.QUEUED
             and record.subqueue == places[record.reference][0].subqueue
         ]
@@ -362,8 +371,12 @@ class MessageReader:
             ranges = [(keys.by_tenant(queue), prefix) for prefix in prefixes]
         parts = [self._iter_members(key, prefix, last) for key, prefix in ranges]
         members = heapq.merge(*parts, reverse=last is None)
+        # A job can be scheduled without an ETA, as after a back-off.
+        message_filter = self.message_filter._replace(needs_eta=False)
         for page in batched(members, PAGE_SIZE):
-            records = self.read_records([parse_member(member)[1] for member in page])
+            records = self.read_records(
+                [parse_member(member)[1] for member in page], message_filter
+            )
             yield [StoredJob.from_record(record) for record in records if record.state is state]
 
     def _iter_members(self, key: str, prefix: bytes, last: bytes | None) -> Iterator[bytes]:

@@ -228,6 +228,11 @@ def count_scheduled(store: Store, queue: str) -> int:
     return store.connection.execute("ZCARD", store.keys.scheduled(queue))
 
 
+def count_failed(store: Store, queue: str) -> int:
+    """Return the number of a queue's failed jobs."""
+    return store.connection.execute("ZCARD", store.keys.failed(queue))
+
+
 def count_due(store: Store, queue: str, now: float) -> int:
     """Return the number of a queue's scheduled jobs whose ETA has passed."""
     return store.connection.execute(

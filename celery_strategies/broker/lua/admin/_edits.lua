@@ -52,10 +52,12 @@ function edits.find(queue, priority, ahead, ref, seen)
     return is_taken and jobs.create(queue, priority, seen, messages.decode(seen)) or nil
   end
   local job = jobs.get(ref)
-  local fingerprint = job and messages.get_fingerprint(jobs.get_message(job))
-  if job and (seen == job.state .. ' ' .. fingerprint or seen == jobs.get_digest(job)) then
-    return job
+  if not job then
+    return nil
+  elseif seen:find(' ', 1, true) then
+    return seen == job.state .. ' ' .. messages.get_fingerprint(jobs.get_message(job)) and job or nil
   end
+  return seen == jobs.get_digest(job) and job or nil
 end
 
 return edits

@@ -88,6 +88,21 @@ function packing.has_phrases(message)
   return message:find(CELERYS_PHRASE, 1, true) ~= nil
 end
 
+-- Return whether a packed value names its task as Celery does. One that is not packed gives false.
+function packing.has_task(value)
+  return value:find('\1E"', 1, true) ~= nil or value:find('\1E' .. TASK_ID_CODE, 1, true) ~= nil
+end
+
+-- Return whether a packed value is known to have no ETA.
+function packing.lacks_eta(value)
+  return value:find('\1Gnull', 1, true) ~= nil
+end
+
+-- Return the position of the properties in a packed value, or nil if that is unknown.
+function packing.find_properties(value)
+  return (value:find('\1P', 1, true))
+end
+
 -- Reverse pack() or escape().
 function packing.unpack(value, task_id)
   if not value:find(MARK, 1, true) then

@@ -1,0 +1,48 @@
+-- Rule out jobs that a search cannot select, by their stored bytes. Unpacking, sending and decoding a message takes
+-- ten times as long. The search still checks each job that passes, so any message passes if in doubt.
+--
+-- A filter is a MessageFilter in `models`. Its texts have only characters that JSON does not escape.
+local packing = require('packing')
+
+local filters = {}
+
+-- With any of these, a word may be in arguments that the message does not spell out: they are cut short, escaped or
+-- hidden.
+local GAPS = { '...', '\\u', constants.HIDDEN_HEADER }
+
+local function has_all(text, parts)
+  for i = 1, #parts do
+    if not text:find(parts[i], 1, true) then
+      return false
+    end
+  end
+  return true
+end
+
+-- Return whether a packed message has its arguments in full, as Celery logs them. Celery copies a text of the caller's
+-- own to the properties.
+local function shows_arguments(value)
+  for i = 1, #GAPS do
+    if value:find(GAPS[i], 1, true) then
+      return false
+    end
+  end
+  local properties = packing.find_properties(value)
+  return properties and not value:find('argsrepr"', properties, true)
+end
+
+-- Return whether the stored `value` of a job's message fails a filter beyond doubt.
+function filters.rules_out(filter, ref, value)
+  if not packing.has_task(value) then
+    return false
+  elseif filter.needs_eta and packing.lacks_eta(value) and not value:find(constants.UNIQUE_FIELD .. '":', 1, true) then
+    return true
+  end
+  local text = value .. '"' .. ref:match('^%Z*') .. '"' -- Packing takes out a text that equals the id.
+  if not has_all(text, filter.task_parts) then
+    return true
+  end
+  return filter.words[1] and not has_all(text:lower(), filter.words) and shows_arguments(value)
+end
+
+return filters
