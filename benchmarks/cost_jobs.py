@@ -1,4 +1,4 @@
-"""The job that ``cost.py`` runs, and its producer. BENCHMARK_LIBRARY selects the library.
+"""The jobs that ``cost.py`` runs, and their producer. BENCHMARK_LIBRARY selects the library.
 
 The job records its start in a file, so that the benchmark itself costs Redis nothing.
 """
@@ -13,12 +13,23 @@ import os
 import sys
 import threading
 import time
+from functools import partial
 from importlib import import_module
+from random import Random
 from typing import Any
 
 URL, LIBRARY = os.environ["BENCHMARK_REDIS"], os.environ["BENCHMARK_LIBRARY"]
 LOG = os.open(os.environ["BENCHMARK_LOG"], os.O_WRONLY | os.O_APPEND)
 TENANTS = 10
+#: An app's tasks. All have the same function, and the producer picks one at random for each job.
+TASKS = [
+    f"storefront.{area}.background_tasks.{verb}_{area}_records"
+    for area in ("accounts", "billing", "catalogue", "orders", "shipping", "webhooks")
+    for verb in (
+        *("archive", "export", "import", "index", "notify_about"),
+        *("reconcile", "refresh", "send", "synchronize", "validate"),
+    )
+]
 JOB_SECONDS = float(os.environ["BENCHMARK_JOB_MS"]) / 1000
 
 
@@ -35,28 +46,30 @@ if LIBRARY == "huey":
     from huey import RedisHuey
 
     app = RedisHuey("jobs", url=URL, results=False)
-    send = app.task(name="job")(job)
+    senders = [app.task(name=name)(job) for name in TASKS]
 elif LIBRARY == "dramatiq":
     import dramatiq
     from dramatiq.brokers.redis import RedisBroker
 
     dramatiq.set_broker(RedisBroker(url=URL))
-    send = dramatiq.actor(job).send
+    senders = [dramatiq.actor(job, actor_name=name).send for name in TASKS]
 elif LIBRARY == "potatoq":
     from potatoq import Potatoq
 
     app = Potatoq("jobs", broker=URL)
     # By default it replaces its processes, whose CPU time the benchmark would then miss.
     app.conf.update(task_ignore_result=True, worker_max_tasks_per_child=10**9)
-    send = app.task(name="job")(job).delay
+    senders = [app.task(name=name)(job).delay for name in TASKS]
 elif LIBRARY == "bullmq":
     import bullmq
 
     queue = bullmq.Queue("jobs", {"connection": URL})
 
-    async def send(*args: Any) -> None:
+    async def send(name: str, *args: Any) -> None:
         """Publish a job. By default, BullMQ would keep it after its end."""
-        await queue.add("job", args, {"removeOnComplete": True})
+        await queue.add(name, args, {"removeOnComplete": True})
+
+    senders = [partial(send, name) for name in TASKS]
 
 else:
     from celery import Celery
@@ -85,7 +98,7 @@ else:
         app.conf.strategies_fair_share_exclude = queues
     if queues:
         app.conf.task_routes = [lambda name, args, *_, **__: queues[args[0] // 3 % len(queues)]]
-    send = app.task(name="job")(job).delay
+    senders = [app.task(name=name)(job).delay for name in TASKS]
 
 
 def run_producer() -> None:
@@ -98,12 +111,14 @@ async def produce() -> None:
 
     A line has the number of the first job, and for each job the seconds from now at which to publish it.
     """
+    random = Random(0)
     for line in sys.stdin:
         first, offsets = json.loads(line)
         began, cpu = time.monotonic(), 0.0
         for number, offset in enumerate(offsets, first):
             if (pause := began + offset - time.monotonic()) > 0:
                 time.sleep(pause)
+            send = random.choice(senders)
             before = time.process_time()
             result = send(number, f"tenant {number % TENANTS}", time.monotonic())
             if LIBRARY == "bullmq":

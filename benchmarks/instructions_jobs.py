@@ -11,11 +11,19 @@ import sys
 from celery import Celery
 
 import celery_strategies
-from celery_strategies.broker.models import DeliveryTag, QueueOptions, QueueSpec, WorkerInfo
+from celery_strategies.broker.models import (
+    DeliveryTag,
+    QueueOptions,
+    QueueSpec,
+    Reservation,
+    WorkerInfo,
+)
+from celery_strategies.broker.models.stats import encode_stats_entry
 from celery_strategies.broker.operations.store import open_store
 
 QUEUES = [QueueSpec(f"queue{number}") for number in range(5)]
 SLOTS, TENANTS = 4, 10
+TASKS = [f"storefront.orders.background_tasks.task_{number}" for number in range(60)]
 #: The strategy and the queue options of the systems in ``cost.py``.
 SYSTEMS = {
     "plain": ("priority", QueueOptions()),
@@ -34,17 +42,23 @@ def main(url: str, scenario: str, system: str, kind: str, jobs: int) -> None:
     strategy, options = SYSTEMS[system]
     names = tuple(queue.name for queue in QUEUES)
     info = WorkerInfo("worker", strategy=strategy, queues=names, slots=SLOTS, lease=3600)
-    store.heartbeat("worker", info, options=[options] * len(QUEUES))
+    # An earlier commit has no prompt jobs.
+    has_prompt_jobs = "is_prompt" in Reservation._fields
+    tasks = {"task_names": TASKS, "prompt_tasks": TASKS} if has_prompt_jobs else {}
+    store.heartbeat("worker", info, options=[options] * len(QUEUES), **tasks)
     held: dict[int, DeliveryTag | None] = {}
 
     def publish(number: int) -> None:
         headers = {"fair_key": f"tenant {number % TENANTS}"}
-        app.send_task("job", (number,), queue=names[number // 3 % len(names)], headers=headers)
+        queue = names[number // 3 % len(names)]
+        app.send_task(TASKS[number * 7 % len(TASKS)], (number,), queue=queue, headers=headers)
 
     def fetch(slot: int) -> bool:
-        job = store.fetch("worker", slot, QUEUES, strategy, ack=held.get(slot))
+        ack = held.get(slot)
+        entry = encode_stats_entry("succeeded", TASKS[slot], 0.005) if ack else b""
+        job = store.fetch("worker", slot, QUEUES, strategy, ack=ack, stats_entry=entry)
         held[slot] = job.tag if job else None
-        if job:
+        if job and not (has_prompt_jobs and job.is_prompt):
             store.ack_early(job.tag)
         return bool(job)
 
