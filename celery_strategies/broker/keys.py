@@ -51,6 +51,7 @@ TEMPLATES = {
     "retention": "retention",
     "kept_bytes": "kept_bytes:<kind>",
     "worker": "worker:<id>",
+    "prompt_tasks": "prompt_tasks:<id>",
     "requeued": "requeued:<id>",
     "copies": "copies:<digest>",
     "broadcast_number": "broadcast_number:<id>",
@@ -167,6 +168,10 @@ class Keys:
     def worker(self, worker_id: str) -> str:
         """Return the key of the hash with a worker's description and reservations."""
         return self._build("worker", worker_id)
+
+    def prompt_tasks(self, worker_id: str) -> str:
+        """Return the key of the set of the tasks whose jobs a worker's fetches may ack."""
+        return self._build("prompt_tasks", worker_id)
 
     def limit(self, limit: LimitId) -> str:
         """Return the key of the hash with a limit's rule, rate state and pause."""

@@ -105,6 +105,7 @@ class WorkerContext(SlotContext):
         target_slots: The number of slots that the worker starts with.
         pool: The name of the Celery pool, if any.
         task_names: The tasks that the worker knows.
+        prompt_tasks: Those whose jobs start at once, with an early ack.
         private_tasks: Those whose arguments must not be kept.
         time_limits: The default soft and hard time limit, in seconds.
         celery_release: None for a Kombu program.
@@ -122,6 +123,7 @@ class WorkerContext(SlotContext):
         pool: str | None = None,
         has_own_strategy: bool = False,
         task_names: tuple[str, ...] = (),
+        prompt_tasks: tuple[str, ...] = (),
         private_tasks: Iterable[str] = (),
         time_limits: tuple[float | None, float | None] = (None, None),
         celery_release: str | None = None,
@@ -158,12 +160,16 @@ class WorkerContext(SlotContext):
             time_limit=to_plain(time_limits[1]),
             app=app_name,
         )
+        # A server of a failover list misses the ack of a job that ends while another server is in use. It could not
+        # tell that job from one whose reply was lost.
+        has_one_server = len(split_failover_list(connection)) == 1
         config = WorkerConfig(
             uuid.uuid4().hex[:12],
             info,
             to_plain(task_names),
             max_slots,
             placement or WorkerPlacement(),
+            to_plain(prompt_tasks) if has_one_server else (),
         )
         super().__init__(config, connection, settings)
         self.table.worker.target_slots = target_slots

@@ -252,14 +252,13 @@ class StrategyConsumerMixin(ConsumerMixin):
     def _deliver_next(self, queues: Sequence[QueueSpec], strategy: Strategy) -> bool:
         """Fetch a job, which acks the previous one, and settle it. Return False if there is none."""
         slot = self._slot
-        previous_ack = slot.last_ack
         reservation = slot.fetch(queues, strategy)
         if reservation is None:
             return False
         delivery = self._create_delivery(slot, reservation)
         try:
-            if reservation.message is None or reservation.tag == previous_ack:
-                # The job has run. Redis has lost its ack in a failover.
+            if reservation.message is None or reservation.tag in slot.ended_jobs:
+                # The job has run. Redis has lost its end in a failover.
                 delivery.settle(Finished())
             elif refusal := self._open_delivery(delivery):
                 delivery.settle(refusal)

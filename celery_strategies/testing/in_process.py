@@ -33,6 +33,7 @@ from celery_strategies.consumer.slot import Slot
 from celery_strategies.settings import load_settings
 from celery_strategies.utils import get_app_name
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
+from celery_strategies.worker.execution.admission import get_prompt_tasks
 from celery_strategies.worker.execution.deadlines import TimeLimits
 from celery_strategies.worker.execution.delivery import TaskDelivery
 from celery_strategies.worker.execution.failures import get_private_tasks
@@ -118,6 +119,7 @@ class InProcessWorker:
             target_slots=slots,
             pool=settings.pool,
             task_names=tuple(app.tasks),
+            prompt_tasks=get_prompt_tasks(app, settings),
             private_tasks=get_private_tasks(app),
             app_name=get_app_name(app),
             placement=placement,

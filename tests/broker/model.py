@@ -122,6 +122,11 @@ class Job:
     has_checkpoint: bool = False
     permits: set[LimitId] = field(default_factory=set)
 
+    @property
+    def has_prompt_task(self) -> bool:
+        """Whether a fetch may ack the jobs of its task."""
+        return not (self.acks_late or self.limits)
+
     def __post_init__(self) -> None:
         self.id = self.id or self.name
 

@@ -65,6 +65,7 @@ KEY_NAMES = (KombuNames(), KombuNames("app:", sep=":"))
 PRIORITIES = (0, 3, 9)
 SUCCESS = b"1 succeeded:0:task"
 EXPIRY = b"0 expired::task"
+PROMPT_TASK = "prompt"
 UUID_TENANT = "c0000000-0000-0000-0000-000000000000"
 
 
@@ -200,6 +201,9 @@ class Simulation:
         job.saved_state, job.has_yielded = "", False
         job.cancel_reason = None
         message = json.loads(build_message(job.id, job.tenant_header, job.weight))
+        task = PROMPT_TASK if job.has_prompt_task else "task"
+        first = {"lang": "py", "task": task, "id": job.id, "eta": None, "expires": None}
+        message["headers"] = first | message["headers"]
         if job.id.endswith(tuple("13579")):
             use_typed_headers(message["headers"])
         message["headers"]["argsrepr"] = job.name
@@ -294,6 +298,9 @@ class Simulation:
             if slot in worker.last_fetches:
                 worker.old_fetches.append(worker.last_fetches[slot])
             worker.last_fetches[slot], reservation = call, call()
+        assert not reservation or reservation.message, (
+            "a job that has not started counts as finished"
+        )
         job = model.jobs[get_name(reservation.message)] if reservation else None
         self.log("fetch", worker.id, slot, "acks", previous and previous.job.name, "gets", job)
         for _, _, due_ms in self._read_timers() - timers:
@@ -337,7 +344,10 @@ class Simulation:
         assert reservation.throttled_by == job.throttled_by
         self._check_message(job, reservation)
         assert bool(reservation.sequence_id) == model.is_ordered(job)
+        self._check_prompt(job, reservation)
         model.reserve(job, worker.id, reservation.fencing_token)
+        if reservation.is_prompt:
+            job.state = State.ACKED_EARLY
         if worker.strategy == "least_busy":
             job.acquired.add(LimitId.for_tenant(job.queue, job.tenant or ""))
             self.started_at[job.queue] = model.now
@@ -384,6 +394,15 @@ class Simulation:
             if demands and is_passed_over and not worker.is_standby
             else count
         )
+
+    def _check_prompt(self, job: Job, reservation: Reservation) -> None:
+        """Check that a fetch acks a new job exactly if that will start at once, and never one that may have to wait."""
+        may_wait = job.eta or job.claim or job.crashes or job.throttled_by or job.cancel_reason
+        may_wait = may_wait or job.saved_state or reservation.sequence_id
+        if may_wait or not job.has_prompt_task:
+            assert not reservation.is_prompt, f"{job} was acked, although it may not start"
+        elif job.is_new:
+            assert reservation.is_prompt, f"{job} needs a second round trip"
 
     def _check_message(self, job: Job, reservation: Reservation) -> None:
         """Check that a fetched job has its id, and that it is cancelled exactly if it should be."""
@@ -541,7 +560,7 @@ class Simulation:
             self.log("start", job)
             delivery.started_at = now
             self.settle_cost(delivery)
-            if not job.acks_late:
+            if not job.acks_late and not delivery.reservation.is_prompt:
                 for _ in range(self.random.randint(1, 2)):
                     assert self.send(partial(self.store.ack_early, delivery.reservation.tag))
                 job.state = State.ACKED_EARLY
@@ -836,11 +855,18 @@ class Simulation:
 
     def requeue(self, worker: Worker, slot: int, reason: RequeueReason) -> None:
         is_ordered = bool(worker.deliveries[slot].reservation.sequence_id)
-        call = partial(self.store.requeue, reason=reason, max_deliveries=self.max_deliveries)
+        has_started = worker.deliveries[slot].started_at is not None
+        call = partial(
+            self.store.requeue,
+            reason=reason,
+            max_deliveries=self.max_deliveries,
+            has_started=has_started,
+        )
         job, crashed = self._settle(worker, slot, call), reason is RequeueReason.CRASHED
         job.crashes += crashed
         keeps_crashing = crashed and job.crashes > MAX_CRASHES_AT_FRONT
-        if job.state is State.ACKED_EARLY or (crashed and 0 < self.max_deliveries <= job.crashes):
+        is_acked = has_started and job.state is State.ACKED_EARLY
+        if is_acked or (crashed and 0 < self.max_deliveries <= job.crashes):
             self._fail(job)
         elif not is_ordered and (reason is RequeueReason.REJECTED or keeps_crashing):
             listed = self._get_listed(job.queue, self.store.take_snapshot())
@@ -900,6 +926,8 @@ class Simulation:
                 worker.id,
                 info,
                 options=options.values(),
+                task_names=("task", PROMPT_TASK),
+                prompt_tasks=(PROMPT_TASK,),
                 renew_locks=renew,
             )
             has_lock = any(options[queue].single_active for queue in info.queues)
@@ -1040,7 +1068,9 @@ class Simulation:
         """Fail or requeue a job of a worker that has stopped or died."""
         job = delivery.job
         job.crashes += delivery.has_crashed
-        if job.state is State.ACKED_EARLY or (
+        # Only a job's own worker knows that it has not started, although its fetch has acked it.
+        may_have_started = is_taken_over or delivery.started_at
+        if (job.state is State.ACKED_EARLY and may_have_started) or (
             delivery.is_blamed and 0 < self.max_deliveries <= job.crashes
         ):
             self._fail(job)

@@ -151,7 +151,7 @@ def test_a_running_worker_keeps_the_scripts_of_its_release(monkeypatch):
     ("arguments", "file", "code"),
     [
         (("fetch", "worker", 0, "", "priority", "no number"), "fetch", "tonumber(call_number)"),
-        (("heartbeat", "worker", "", 0, "{}", ""), "_registration", "history.max_jobs > 0"),
+        (("heartbeat", "worker", "", 0, "{}", "", ""), "_registration", "history.max_jobs > 0"),
     ],
 )
 def test_a_lua_error_names_its_file_and_line(fleet, with_functions, arguments, file, code):

@@ -23,7 +23,7 @@ def test_a_lifted_tenant_limit_unblocks_although_the_heartbeat_reply_is_lost(fle
     fleet.publish("a*2")
     assert fleet.drain() == "a1"
     info = WorkerInfo("worker", queues=("jobs",))
-    description = info.encode(), None, FAIR.encode()
+    description = info.encode(), None, None, FAIR.encode()
     fleet.store.run_script("heartbeat", "worker", "digest", 0, *description)
     fleet.declare(info, FAIR)
     assert fleet.drain() == "a2"

@@ -33,6 +33,8 @@ class WorkerConfig:
     task_names: tuple[str, ...]
     table_capacity: int
     placement: WorkerPlacement = field(default_factory=WorkerPlacement)
+    #: The tasks whose jobs a fetch may ack.
+    prompt_tasks: tuple[str, ...] = ()
     table_fd: int = field(default_factory=create_anonymous_file)
     control_log_fd: int = field(default_factory=create_anonymous_file)
     run_fds: tuple[int, int] = field(default_factory=create_run_files)

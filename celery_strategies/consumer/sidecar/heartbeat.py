@@ -56,6 +56,7 @@ def send_heartbeat(
         info,
         options=queues.values(),
         task_names=config.task_names,
+        prompt_tasks=config.prompt_tasks,
         renew_locks=renew_locks,
     )
     table.worker.lease_id = reply.lease_id

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from celery import Task
+from celery import Celery, Task
 from celery.exceptions import InvalidTaskError
 from celery.utils.log import get_logger
 from celery.utils.time import maybe_iso8601, maybe_make_aware
@@ -25,6 +25,7 @@ from celery_strategies.broker.models import (
     LimitId,
     Placement,
     RecordState,
+    RequeueReason,
     TaskLimit,
 )
 from celery_strategies.broker.models.ids import normalize_tenant
@@ -33,17 +34,19 @@ from celery_strategies.consumer.outcomes import (
     Aborted,
     Discarded,
     Outcome,
+    Requeued,
     Scheduled,
     Throttled,
     postpone,
 )
 from celery_strategies.errors import LimitError
-from celery_strategies.publishing.limits import JobLimitError
+from celery_strategies.publishing.limits import JobLimitError, has_limits
 from celery_strategies.publishing.tenant import parse_tenant_name
-from celery_strategies.settings import LimitRule
+from celery_strategies.settings import LimitRule, Settings
 from celery_strategies.worker.execution.delivery import TaskDelivery
 from celery_strategies.worker.execution.requests import get_arguments
 from celery_strategies.worker.execution.secrets import may_be_hidden
+from celery_strategies.worker.execution.tasks import has_custom_strategy
 
 logger = get_logger(__name__)
 
@@ -83,6 +86,15 @@ def admit(delivery: TaskDelivery, call: Call, gates: Iterable[Gate]) -> Outcome 
     return None
 
 
+def get_prompt_tasks(app: Celery, settings: Settings) -> tuple[str, ...]:
+    """Return the tasks whose ordinary jobs pass every gate, and are acked early. A fetch makes that ack."""
+    return tuple(
+        name
+        for name, task in app.tasks.items()
+        if not (task.acks_late or has_limits(task, settings.limits) or has_custom_strategy(task))
+    )
+
+
 def schedule_undecoded(delivery: TaskDelivery) -> Scheduled | None:
     """Return the outcome of a job whose headers show that it must wait for its ETA.
 
@@ -97,6 +109,17 @@ def schedule_undecoded(delivery: TaskDelivery) -> Scheduled | None:
     gates = (discard_if_expired_or_revoked, wait_for_eta)
     outcome = admit(delivery, Call(headers["task"], headers), gates)
     return outcome if isinstance(outcome, Scheduled) else None
+
+
+def undo_wrong_ack(delivery: TaskDelivery, call: Call) -> Outcome | None:
+    """Have a prompt job fetched anew if its task has gained a limit or ``acks_late`` since the worker's start."""
+    if not (delivery.reservation.is_prompt and call.task):
+        return None
+    if not (call.get_limits or call.task.acks_late):
+        return None
+    worker_id, name = delivery.context.worker_id, call.fields["task"]
+    delivery.slot.call_with_retry(lambda store: store.remove_prompt_task(worker_id, name))
+    return Requeued(RequeueReason.NOT_STARTED)
 
 
 def discard_if_expired_or_revoked(delivery: TaskDelivery, call: Call) -> Outcome | None:
@@ -227,6 +250,6 @@ def _parse_time(value: Any, name: Literal["ETA", "expires"]) -> float:
 
 
 #: The gates of a job, in order. Those that use something up come last, so that a job which is stopped has used nothing.
-GATES = (discard_if_expired_or_revoked, wait_for_eta, wait_for_pause_and_limits)
+GATES = (undo_wrong_ack, discard_if_expired_or_revoked, wait_for_eta, wait_for_pause_and_limits)
 #: The gates of a job whose task this worker does not know. Celery rejects a job that passes them.
 UNKNOWN_TASK_GATES = (wait_for_eta, wait_for_pause, wait_for_other_worker)

@@ -33,6 +33,21 @@ MUTATIONS = {
         "previous and previous.tag ~= acked_tag",
         "previous and acked_tag == ''",
     ),
+    "prompt-job-counts-as-finished": Mutation(
+        "broker/lua/workers/unregister.lua", "is_acked_by_slot", "is_acked"
+    ),
+    "prompt-job-is-not-returned-again": Mutation(
+        "broker/lua/delivery/fetch.lua", "is_acked_by_slot", "is_acked"
+    ),
+    "fetch-acks-an-ordered-job": Mutation(
+        "broker/lua/delivery/fetch.lua", "throttled_by or reservation.ordered or", "throttled_by or"
+    ),
+    "slot-skips-a-prompt-job": Mutation(
+        "consumer/mixin.py",
+        "reservation.tag in slot.ended_jobs",
+        "reservation.is_prompt",
+        lambda config: config.acks == "early",
+    ),
     "silent-worker-is-recovered": Mutation(
         "broker/lua/workers/heartbeat.lua", "if not deadline then", "if true then"
     ),

@@ -2,7 +2,8 @@
 -- queue with a single active consumer adds to it. The work for each queue is in _registration.lua, which runs if the
 -- worker or something that concerns it has changed, and otherwise rarely.
 -- ARGV: prefix, worker id, digest of the description, renew locks (0 or 1), then optionally the description: info
---   (JSON; WorkerInfo in `models`), task names (optional JSON array), and optionally the options (JSON) of each queue
+--   (JSON; WorkerInfo in `models`), task names and the names of the prompt tasks (optional JSON arrays; see
+--   fetch.lua), and optionally the options (JSON) of each queue
 -- Returns: a JSON object with the fields of HeartbeatReply in `models`. Or, if the call has done nothing and must be
 --   repeated with the description: 'describe', or 'describe tasks' if that must include the task names.
 -- Errors: LAYOUT if the data layout has an unknown version, or a worker with an older one has a lease
@@ -16,7 +17,8 @@ local digest = ARGV[3]
 local renew_locks = ARGV[4] == '1'
 local encoded_info = ARGV[5]
 local task_names = ARGV[6]
-local FIRST_OPTIONS_ARGUMENT = 7
+local prompt_tasks = ARGV[7]
+local FIRST_OPTIONS_ARGUMENT = 8
 local worker_key = keys.worker(worker_id)
 local now = clock.now_ms
 
@@ -163,7 +165,11 @@ if encoded_info then
   call('HDEL', worker_key, 'missing')
   if task_names ~= '' then
     call('HSET', worker_key, 'tasks', task_names)
+    for _, task in ipairs(cjson.decode(prompt_tasks)) do
+      call('SADD', keys.prompt_tasks(worker_id), task)
+    end
   end
+  call('PEXPIRE', keys.prompt_tasks(worker_id), clock.DAY_MS) -- A worker of 0.2.0 may remove this one.
   registration, queues_to_unblock = require('registration').register(worker_id, {
     digest = digest,
     encoded_info = encoded_info,
