@@ -4,6 +4,7 @@ Every real worker of the tests has this, so each outage and each kind of broker 
 """
 
 import sys
+from types import FrameType
 
 
 class LateImportRefuser:
@@ -15,16 +16,14 @@ class LateImportRefuser:
 
 
 def has_sidecar_run() -> bool:
-    """Return whether the main thread is past the sidecar's first turn."""
+    """Return whether the sidecar has ended its first turn, or has met its first outage."""
     for top in sys._current_frames().values():
-        frame = top
-        while frame and frame.f_code.co_qualname != "Sidecar.run":
+        frame: FrameType | None = top
+        while frame is not None:
+            if frame.f_code.co_qualname == "Sidecar.run":
+                sidecar = frame.f_locals["self"]
+                return sidecar._poll_at > 0 or sidecar._worker.disconnected_at > 0
             frame = frame.f_back
-        if frame:
-            return (
-                frame.f_locals["self"]._poll_at > 0
-                or frame.f_locals["self"]._worker.disconnected_at > 0
-            )
     return False
 
 
