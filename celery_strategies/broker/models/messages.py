@@ -24,7 +24,7 @@ _DECODER = json.JSONDecoder()
 
 
 class MessageFilter(NamedTuple):
-    """What a message needs so that a search may select its job. See ``lua/admin/_filters.lua``."""
+    """What a message needs so that a search may select its job. See ``lua/jobs/_filters.lua``."""
 
     #: Parts of the task's name, which may include the quotes around it.
     task_parts: tuple[str, ...] = ()
