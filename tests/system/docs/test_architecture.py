@@ -35,21 +35,20 @@ def test_redis_holds_the_job_where_the_page_says(app, redis, make_worker, monkey
         has_tag = any(each.startswith(worker.context.worker_id) for each in fields)
         has_record = client.exists("strategies:messages", "strategies:records") == 2
         is_listed, is_counted = map(client.exists, ("celery", "strategies:{celery}:stats"))
-        steps.append([bool(is_listed), has_record, has_tag, "0" in fields, bool(is_counted)])
+        assert not has_tag, "the fetch has acked the job"
+        steps.append([bool(is_listed), has_record, "0" in fields, bool(is_counted)])
 
     app.tasks["add"].apply_async((2, 3), queue="celery")
     look()
     message = json.loads(client.lindex("celery", 0))
-    for signal in (signals.task_received, signals.task_prerun):
-        signal.connect(look)
+    signals.task_received.connect(look)
     try:
         worker.drain()
     finally:
-        for signal in (signals.task_received, signals.task_prerun):
-            signal.disconnect(look)
+        signals.task_received.disconnect(look)
     look()
     rows = read_table("Key | After step 1")
-    assert [[bool(row[column]) for row in rows] for column in range(1, 5)] == steps
+    assert [[bool(row[column]) for row in rows] for column in range(1, 4)] == steps
     shown = json.loads(re.search(r"(?s)```json\n(.*?)```", PAGE)[1])
     assert message["body"].startswith(shown["body"].rstrip("."))
     for part in ("headers", "properties"):
