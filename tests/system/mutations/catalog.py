@@ -70,7 +70,10 @@ MUTATIONS = {
         lambda config: (
             config.has_default_lease
             and config.acks != "early"
-            and "kill_container" in config.faults
+            # An ordered job does not wait, and a short grace period is within the check's tolerance.
+            and not (config.single_active or config.sharing == "groups")
+            and config.lost_job_grace == 12
+            and not {"cut:long", "kill_container"}.isdisjoint(config.faults)
         ),
     ),
     "ordered-job-holds-up-its-sequence": Mutation(
@@ -298,7 +301,8 @@ MUTATIONS = {
     "slot-forgets-ack-on-error": Mutation(
         "worker/execution/runner.py",
         "self.slot.on_redis_error(error)",
-        "self.slot.on_redis_error(error)\n                    self.slot.pending_ack = None",
+        "self.slot.on_redis_error(error)\n                    self.slot.pending_ack = None"
+        "\n                    self.slot.ended_jobs.clear()",
         # A job with a late ack must end during the cut, which outlasts most jobs only with the longer lease.
         lambda config: "cut:short" in config.faults and "late" in config.acks and config.lease == 5,
     ),
