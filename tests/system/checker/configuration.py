@@ -26,18 +26,18 @@ FaultKind = Literal[
     "deploy", "old_worker", "term_container", "redis_reshard",
     "silent:outlasted", "redis_freeze", "redis_full:results", "redis_expiry", "redis_full:nearly",
     "redis_failover:sentinel_planned", "redis_failover:sentinel_crash",
-    "silent:survived", "kill_machine",
+    "silent:survived", "kill_machine", "cut:survived",
 ]  # fmt: skip
 #: A field of :class:`Configuration` and one of its values.
 type Choice = tuple[str, object]
 
-#: The seeds with a default lease get these too. Unlike ``cut`` and ``kill_container``, they leave the sockets open.
-OPEN_SOCKET_FAULTS: tuple[FaultKind, ...] = ("silent:survived", "kill_machine")
+#: The seeds with a default lease get these too. Each ends a lease while a job runs. Only the last closes sockets.
+LEASE_FAULTS: tuple[FaultKind, ...] = ("silent:survived", "kill_machine", "cut:survived")
 #: Those that are drawn for a single server.
 FAULT_KINDS = tuple(
     kind
     for kind in get_args(FaultKind)
-    if kind not in ("redis_reshard", "redis_full:nearly", *OPEN_SOCKET_FAULTS)
+    if kind not in ("redis_reshard", "redis_full:nearly", *LEASE_FAULTS)
 )
 #: One in this many seeds ends with a flood on a nearly full Redis.
 NEARLY_FULL_INTERVAL = 3
@@ -251,16 +251,16 @@ def can_combine(faults: Iterable[str]) -> bool:
 def draw_configuration(seed: int) -> Configuration:
     """Return the configuration of a seed."""
     drawn = _draw_block(seed // BLOCK_SIZE)[seed % BLOCK_SIZE]
-    faults = _add_open_socket_faults(drawn, list(drawn.faults))
+    faults = _add_lease_faults(drawn, list(drawn.faults))
     if seed % NEARLY_FULL_INTERVAL == 1:
         faults.append("redis_full:nearly")
     return replace(drawn, faults=tuple(faults))
 
 
-def _add_open_socket_faults(config: Configuration, faults: list[FaultKind]) -> list[FaultKind]:
+def _add_lease_faults(config: Configuration, faults: list[FaultKind]) -> list[FaultKind]:
     """Put those among the other faults, if the configuration has a default lease. Return all."""
     rng = random.Random(f"open sockets {config.seed}")
-    for kind in OPEN_SOCKET_FAULTS if config.has_default_lease else ():
+    for kind in LEASE_FAULTS if config.has_default_lease else ():
         faults.insert(rng.randint(0, len(faults)), kind)
     return faults
 
@@ -271,12 +271,10 @@ def draw_cluster_configuration(seed: int) -> Configuration:
     # The nodes have no append-only file: a cluster relies on its replicas.
     # They would take a frozen node for a dead one, and the result backend is not on the cluster.
     excluded = ("redis_restart", "redis_failover", "redis_freeze", "redis_full:results")
-    faults = [
-        kind for kind in drawn.faults if not kind.startswith((*excluded, *OPEN_SOCKET_FAULTS))
-    ]
+    faults = [kind for kind in drawn.faults if not kind.startswith((*excluded, *LEASE_FAULTS))]
     faults = [*faults[: FAULTS_PER_SEED - 2], "redis_failover", "redis_reshard"]
     random.Random(seed).shuffle(faults)
-    return replace(drawn, faults=tuple(_add_open_socket_faults(drawn, faults)), cluster=True)
+    return replace(drawn, faults=tuple(_add_lease_faults(drawn, faults)), cluster=True)
 
 
 def draw_recovery_configuration(seed: int) -> Configuration:

@@ -66,8 +66,8 @@ class Injector:
             self.flood_nearly_full_redis(kind)
         elif kind == "silent:outlasted":
             self.outlast_lease(kind)
-        elif kind == "silent:survived":
-            self.survive_silence(kind)
+        elif kind in ("silent:survived", "cut:survived"):
+            self.survive_outage(kind)
         elif kind.startswith("redis"):
             self._inject_into_redis(kind, self._choose_victim(needs_child=False))
         else:
@@ -172,7 +172,7 @@ class Injector:
         victim = max(workers, key=lambda each: job.id in each.running)
         self.disrupt_network(kind, victim, "silent", seconds)
 
-    def survive_silence(self, kind: FaultKind) -> None:
+    def survive_outage(self, kind: FaultKind) -> None:
         """Cut a worker off for longer than its lease, while it holds a job and has its subscription."""
         workload, workers = self.workload, self.cluster.get_own_workers()
         seconds = workers[0].spec.lease + 2
@@ -182,7 +182,7 @@ class Injector:
         workload.wait(lambda: any(job.id in each.running for each in workers), 5)
         victim = max(workers, key=lambda each: job.id in each.running)
         with self._record(kind, victim):
-            victim.proxy.set_mode("silent")
+            victim.proxy.set_mode(cast("Mode", kind.partition(":")[0]))
             workload.run(seconds)
             victim.proxy.set_mode("healthy")
 

@@ -73,7 +73,6 @@ MUTATIONS = {
             # An ordered job does not wait, and a short grace period is within the check's tolerance.
             and not (config.single_active or config.sharing == "groups")
             and config.lost_job_grace == 12
-            and not {"cut:long", "kill_container"}.isdisjoint(config.faults)
         ),
     ),
     "ordered-job-holds-up-its-sequence": Mutation(
