@@ -109,7 +109,7 @@ def test_a_job_does_not_start_if_the_lease_was_lost_after_its_fetch(make_worker,
         worker.context.store.unregister(worker.context.worker_id, stages={})
 
     signals.task_received.connect(lose_lease)
-    send("a")
+    send("a", expires=600)  # So that its slot acks it. See test_prompt_jobs.py for the others.
     worker.step()
     assert log.read() == []
     worker.drain()

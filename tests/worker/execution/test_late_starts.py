@@ -17,7 +17,8 @@ def test_it_waits_for_its_permit_again(clock, make_worker, send, log, monkeypatc
     limits = {"queues": {"jobs": {"to": 1}}}
     away = make_worker(strategies_lease=None, strategies_limits=limits)
     other = make_worker()
-    send("a b", "jobs", task, 1)
+    # Only a job that is not prompt has an ack of its own.
+    send("a b", "jobs", task, 1, expires=600 if call == "ack_early" else None)
     original, slot = getattr(Store, call), away.slots[0].slot
 
     def lose_reply(*args, **options):
