@@ -307,3 +307,8 @@ def test_a_worker_serves_such_an_app(app, start_worker, log, spelling):
     assert sorted(snapshot.queues) == ["jobs", "mail", "reports"]
     assert "MEMBER" not in " ".join(log.server.client.keys("*strategies*"))
     assert "Error" not in worker.log()
+
+
+def test_a_cached_no_tenant_is_still_the_same_object():
+    cached = b"ccelery_strategies.publishing.tenant\nNoTenant\n(Vno tenant\ntR."
+    assert pickle.loads(cached) is NO_TENANT

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celery_strategies import Backoff, ImproperlyConfigured, limit, tenant
+from celery_strategies import Backoff, ImproperlyConfigured, Tenant, limit, tenant
 from celery_strategies.publishing.limits import get_job_limits
 from celery_strategies.settings import LimitSettings, load_settings
 
@@ -116,3 +116,28 @@ def test_a_limit_for_each_tenant_without_fair_share_stops_the_worker(start_worke
     worker = start_worker(wait=False, strategies_fair_share=None, strategies_limits=limits)
     worker.wait_for_line("limit of task work: per_tenant = True: requires strategies_fair_share")
     assert worker.wait() != 0
+
+
+def test_a_smaller_limit_for_a_long_task_leaves_room_for_the_tenants_other_jobs(
+    app, make_worker, send, send_all, log
+):
+    limit(to=3, per_tenant=True)(app.tasks["work"])
+    send_all("a1 a2 a3 a4 a5 a6")
+    with tenant("a"):
+        send("mail1 mail2 mail3", "jobs", "late", 60)
+    make_worker(slots=9, strategies_limits={"tenants": {"*": {"to": 5}}}).drain()
+    assert sorted(log.read()) == ["a1", "a2", "a3", "mail1", "mail2"]
+
+
+def test_a_plan_that_returns_to_the_default_loses_its_limit(make_worker, send, log):
+    worker = make_worker(slots=9, strategies_limits={"tenants": {"*": {"to": 2}}})
+    with tenant(Tenant("a", concurrency=4)):
+        send("a " * 8, "jobs", "work", 60)
+    worker.drain()
+    assert len(log.read()) == 4
+    with tenant(Tenant("a", concurrency="default")):
+        send("a", "jobs", "work", 60)
+    for slot in range(4):
+        worker.finish(slot)
+    worker.drain()
+    assert len(log.read()) == 4 + 2
