@@ -80,7 +80,7 @@ class KombuDelivery(Delivery):
     def run(self, consumer: Any) -> None:
         """Run the callbacks. An exception requeues the message unless it was acked or rejected, and propagates."""
         self.slot.table.set_label(self.slot.index, f"a message of queue {self.reservation.queue}")
-        if refusal := self.confirm_start(ack=consumer.no_ack, can_be_retried=True):
+        if refusal := self.confirm_start(ack=consumer.no_ack):
             self.settle(refusal)
             return
         self.is_acked = bool(consumer.no_ack)

@@ -127,6 +127,11 @@ class Job:
         """Whether a fetch may ack the jobs of its task."""
         return not (self.acks_late or self.limits)
 
+    @property
+    def is_hidden(self) -> bool:
+        """Whether its caller has hidden its arguments."""
+        return self.name.endswith("4")
+
     def __post_init__(self) -> None:
         self.id = self.id or self.name
 

@@ -19,6 +19,7 @@ import pytest
 from celery_strategies.broker.constants import (
     BORROW_GAP_MS,
     BORROWED_FIELD,
+    HIDDEN_HEADER,
     ID_SEPARATOR,
     NO_TENANT_RECENT_FIELD,
     RECENT_FIELD,
@@ -207,6 +208,8 @@ class Simulation:
         if job.id.endswith(tuple("13579")):
             use_typed_headers(message["headers"])
         message["headers"]["argsrepr"] = job.name
+        if job.is_hidden:
+            message["headers"][HIDDEN_HEADER] = {"kwargsrepr": "(hidden)"}
         message["headers"].update({"retries": int(job.is_retry), SEQUENCE_HEADER: job.retried_in})
         if job.eta:
             eta = datetime.fromtimestamp(job.eta / 1000, UTC)
@@ -399,7 +402,7 @@ class Simulation:
         """Check that a fetch acks a new job exactly if that will start at once, and never one that may have to wait."""
         may_wait = job.eta or job.claim or job.crashes or job.throttled_by or job.cancel_reason
         may_wait = may_wait or job.saved_state or reservation.sequence_id
-        if may_wait or not job.has_prompt_task:
+        if may_wait or job.is_hidden or not job.has_prompt_task:
             assert not reservation.is_prompt, f"{job} was acked, although it may not start"
         elif job.is_new:
             assert reservation.is_prompt, f"{job} needs a second round trip"
@@ -561,10 +564,10 @@ class Simulation:
             delivery.started_at = now
             self.settle_cost(delivery)
             tag, is_prompt = delivery.reservation.tag, delivery.reservation.is_prompt
-            # A slot also acks a prompt job that nobody could retry.
+            # A slot also acks a prompt job if its lease may have ended since the fetch.
             if not job.acks_late and (not is_prompt or self.random.random() < 0.5):
                 for _ in range(self.random.randint(1, 2)):
-                    assert self.send(partial(self.store.ack_early, tag, is_prompt))
+                    assert self.send(partial(self.store.ack_early, tag))
                 job.state = State.ACKED_EARLY
         self.end_cancelled_jobs()
         return delivery.started_at is not None

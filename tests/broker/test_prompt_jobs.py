@@ -56,6 +56,7 @@ def fetch(store, ack=None):
         (LAST[:-1] + "x", {}, False),
         ("other", {}, False),
         (LAST, {"expires": 60}, False),
+        (LAST, {"args": ["secret"], "argsrepr": "(hidden)"}, False),
         (LAST, {"countdown": -1}, False),
         (LAST, {"countdown": -1, "headers": {"copy": {"eta": None, "expires": None}}}, False),
     ],
@@ -123,8 +124,8 @@ def test_a_late_ack_does_not_say_that_the_next_job_has_reached_its_slot(app, sto
     for _ in range(2):
         app.send_task(FIRST)
     first = fetch(store)
-    assert store.ack_early(first.tag, is_prompt=True)
+    assert store.ack_early(first.tag)
     second = fetch(store, ack=first)  # The slot never gets this reply.
-    assert not store.ack_early(first.tag, is_prompt=True)
+    assert not store.ack_early(first.tag)
     again = fetch(store, ack=first)
     assert (again.tag, again.message) == (second.tag, second.message)

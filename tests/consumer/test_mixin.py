@@ -270,10 +270,10 @@ def test_a_failed_job_is_kept_after_it_has_been_reported(redis, publish, start_p
 def test_without_acks_a_message_is_not_handled_once_the_lease_is_lost(
     redis, publish, run_program, log, monkeypatch
 ):
-    def lose_lease_and_ack(store, tag, *arguments, ack_early=Store.ack_early):
+    def lose_lease_and_ack(store, tag, ack_early=Store.ack_early):
         store.requeue(tag, RequeueReason.NOT_STARTED)  # As another worker's recovery would.
         monkeypatch.setattr(Store, "ack_early", ack_early)
-        return ack_early(store, tag, *arguments)
+        return ack_early(store, tag)
 
     monkeypatch.setattr(Store, "ack_early", lose_lease_and_ack)
     publish("a", "1")

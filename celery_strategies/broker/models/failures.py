@@ -57,8 +57,6 @@ class PendingReport(NamedTuple):
     started: bool
     #: When the job was fetched, as Unix time in seconds on this machine's clock.
     fetched_at: float
-    #: Whether only its fetch had acked the job, so that it may never have reached its slot.
-    was_prompt: bool
 
 
 class ExceptionDetails(NamedTuple):

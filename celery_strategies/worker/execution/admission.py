@@ -44,6 +44,7 @@ from celery_strategies.publishing.limits import JobLimitError, has_limits
 from celery_strategies.publishing.tenant import parse_tenant_name
 from celery_strategies.settings import LimitRule, Settings
 from celery_strategies.worker.execution.delivery import TaskDelivery
+from celery_strategies.worker.execution.failures import get_private_tasks
 from celery_strategies.worker.execution.requests import get_arguments
 from celery_strategies.worker.execution.secrets import may_be_hidden
 from celery_strategies.worker.execution.tasks import has_custom_strategy
@@ -87,11 +88,16 @@ def admit(delivery: TaskDelivery, call: Call, gates: Iterable[Gate]) -> Outcome 
 
 
 def get_prompt_tasks(app: Celery, settings: Settings) -> tuple[str, ...]:
-    """Return the tasks whose ordinary jobs pass every gate, and are acked early. A fetch makes that ack."""
+    """Return the tasks whose ordinary jobs pass every gate, and are acked early. A fetch makes that ack.
+
+    A private task is not among them, because a failure would delete a job that may never have reached its slot.
+    """
+    private_tasks = get_private_tasks(app)
     return tuple(
         name
         for name, task in app.tasks.items()
-        if not (task.acks_late or has_limits(task, settings.limits) or has_custom_strategy(task))
+        if name not in private_tasks
+        and not (task.acks_late or has_limits(task, settings.limits) or has_custom_strategy(task))
     )
 
 

@@ -207,8 +207,7 @@ class TaskDelivery(Delivery):
         task = request.task
         task_name = request.type
         slot.table.set_label(slot.index, f"{task_name}[{request.id}]")
-        is_kept = self.contents.disposal is Disposal.KEEP
-        if refusal := self.confirm_start(ack=not task.acks_late, can_be_retried=is_kept):
+        if refusal := self.confirm_start(ack=not task.acks_late):
             return refusal
         state.started_at = time.time()
         self.deadlines.start(self.earlier_run_time)

@@ -32,7 +32,7 @@ def get_message(error: BaseException) -> str:
     """Return ``str(error)``, or its ``repr`` if the exception's own ``__str__`` raises."""
     try:
         return str(error)
-    except Exception:
+    except Exception:  # The app's code may raise anything, and the job must still be kept.
         return safe_repr(error)
 
 

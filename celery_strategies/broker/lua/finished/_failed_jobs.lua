@@ -3,7 +3,6 @@
 --   death     a DeathCause in `models`, if the job was lost with its worker or its process. Python words that, with
 --             `exit_status` if it is known. The queue's set `died` lists such a job.
 --   is_lost   true if the job's worker has lost its lease
---   was_prompt  true if only its fetch had acked the job, and its worker could not be asked whether it had started
 --   stops     true if the job has stopped its ordered sequence. Such a job is never dropped.
 --   redacted  true if it is kept without its arguments, and so cannot be retried
 --   hidden    true if that is because its caller has hidden them. Otherwise it is kept only to stop its sequence.
