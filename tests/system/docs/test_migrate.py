@@ -85,7 +85,7 @@ def server(start_redis):
 def runner(server, tmp_path) -> Iterator[PageRunner]:
     """A directory with the guide's project."""
     with closing(PageRunner(tmp_path, server)) as runner:
-        runner.run_page(GUIDE, blocks=parse_section(GUIDE, "1. Record a busy period"))
+        runner.run_page(GUIDE, blocks=parse_section(GUIDE, "1. Deploy the package"))
         with (tmp_path / "proj.py").open("a") as project:
             project.write(OBSERVER)
         yield runner
