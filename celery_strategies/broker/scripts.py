@@ -101,7 +101,7 @@ _FILE_MARKER = "--@"
 #: How Redis names a line of a bundle in an error.
 _POSITION = re.compile(r"@?user_(?:script|function): ?(\d+)")
 #: Redis keeps a bundle's source in memory, and needs neither of these.
-_COMMENT_OR_INDENT = re.compile(r"^ *--(?!@).*$|^ +", re.MULTILINE)
+_COMMENT_OR_INDENT = re.compile(r"^ *--(?!@).*$| -- .*$|^ +", re.MULTILINE)
 #: An argument of a call, with up to two levels of parentheses, and a key with its arguments.
 _ARGUMENT = r"(?:[^(),]|\((?:[^()]|\([^()]*\))*\))+"
 _KEY = re.compile(rf"(?<![\w.])keys\.(\w+)(?:\(({_ARGUMENT}(?:,{_ARGUMENT})*)\))?")
