@@ -100,7 +100,7 @@ local function copy_globals() if not redis then {_GLOBALS} = get_globals() end e
 _FILE_MARKER = "--@"
 #: How Redis names a line of a bundle in an error.
 _POSITION = re.compile(r"@?user_(?:script|function): ?(\d+)")
-#: Redis keeps a bundle's source in memory, and needs neither of these.
+#: Redis keeps a bundle's source in memory, and needs neither of these. So no Lua string may contain " -- ".
 _COMMENT_OR_INDENT = re.compile(r"^ *--(?!@).*$| -- .*$|^ +", re.MULTILINE)
 #: An argument of a call, with up to two levels of parentheses, and a key with its arguments.
 _ARGUMENT = r"(?:[^(),]|\((?:[^()]|\([^()]*\))*\))+"

@@ -129,7 +129,7 @@ class Job:
 
     @property
     def is_hidden(self) -> bool:
-        """Whether its caller has hidden its arguments."""
+        """Whether its caller has hidden its arguments. The name decides, so that no random draw changes."""
         return self.name.endswith("4")
 
     def __post_init__(self) -> None:

@@ -310,5 +310,6 @@ def test_a_worker_serves_such_an_app(app, start_worker, log, spelling):
 
 
 def test_a_cached_no_tenant_is_still_the_same_object():
+    """The pickle names the module and the class that release 0.2.0 has."""
     cached = b"ccelery_strategies.publishing.tenant\nNoTenant\n(Vno tenant\ntR."
     assert pickle.loads(cached) is NO_TENANT
