@@ -116,6 +116,9 @@ def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 40) ->
                 due_at, number = schedule[0]
                 time.sleep(max(0, due_at - time.monotonic()))
                 sidecars[number].run_duties()
+                # Real sidecars don't take turns. Otherwise hundreds of them begin to compact the same usage log.
+                while sidecars[number].has_unfinished_work:
+                    sidecars[number].run_duties()
                 heapq.heapreplace(
                     schedule, (max(sidecars[number].next_run, time.monotonic()), number)
                 )
