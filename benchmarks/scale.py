@@ -116,7 +116,8 @@ def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 40) ->
                 due_at, number = schedule[0]
                 time.sleep(max(0, due_at - time.monotonic()))
                 sidecars[number].run_duties()
-                # Real sidecars don't take turns. Otherwise hundreds of them begin to compact the same usage log.
+                # In its own process, a sidecar finishes a compaction of the usage log at once. If it waited here for
+                # all other sidecars, they would begin the same compaction.
                 while sidecars[number].has_unfinished_work:
                     sidecars[number].run_duties()
                 heapq.heapreplace(
